@@ -92,9 +92,9 @@ class Checker:
     """Checks the cuts of one run.
 
     The result of a recovery and a check depends only on the pages that they read.  If all these pages are the same as
-    after another cut, the result is the same.  So the volume is opened once for each pair of superblocks and each
-    number of records in the intent logs; for other cuts only the pages are compared.  Every `sample`-th cut is opened
-    in any case.
+    after another cut, the result is the same.  So a cut is first compared with those that had the same
+    superblocks and numbers of records in the intent logs, and is opened only if it differs from all.  Every `sample`-th
+    cut is opened in any case.
 
     seed: see `recover`; a checker of the recovery's own cuts needs another one than the checker that made it
     only_replays: save the time for a recovery and fsck if there are no records, and just read the trees
@@ -106,7 +106,7 @@ class Checker:
         self.histories, self.sample = histories, sample
         self.seed = seed
         self.only_replays = only_replays
-        self.known: dict[tuple[bytes, bytes, tuple[int, ...]], Opened] = {}
+        self.known: dict[tuple[bytes, bytes, tuple[int, ...]], list[Opened]] = defaultdict(list)
         self.count = self.opened = 0
         self.replays = 0
         self.logs = LogReader()
@@ -116,13 +116,13 @@ class Checker:
         self.count += 1
         whole = _without_tear(cut)
         key = whole.page("meta", SUPER_PAGE), cut.page("data", SUPER_PAGE), self.logs.records(whole)
-        known = self.known.get(key)
+        known = next((each for each in reversed(self.known[key]) if self._same(whole, each)), None)
         where = self._where(cut)
-        if known is None or self.count % self.sample == 0 or not self._same(whole, known):
+        if known is None or self.count % self.sample == 0:
             self.opened += 1
             known = self.reopened(cut)
             self.replays += bool(known.records)
-            self.known.setdefault(key, known)
+            self.known[key].append(known)
         for history in self.histories:
             self._check_tree(cut, history, known.found[history.name], where)
         return known

@@ -74,7 +74,7 @@ def check_all_cuts(recording: Recording, seed: int, kind: type[Tree]) -> Checker
     for cut in cuts(recording.base, recording.log, seed, random_cuts=3):
         replays = checker.replays
         after = checker.check(cut)
-        if checker.replays > replays and checker.replays % 50 == 10:
+        if checker.replays > replays and checker.replays % 20 == 5:
             assert_usable(after, checker.count, kind)
     print(f"{checker.count} cuts, {checker.replays} replays")
     return checker
