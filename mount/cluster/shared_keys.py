@@ -223,7 +223,7 @@ class NodeSharedKeys:
     def _has_leader_dropped(self, key_id: int) -> bool:
         quorum = read_quorum(self._volume)
         server = find(quorum)
-        block = server and quorum.blocks[server.leader.slot]
+        block = None if server is None else quorum.blocks[server.leader.slot]
         return block is not None and key_id not in block.key_ids
 
     def _has_member_with(self, key_id: int) -> bool:
