@@ -516,7 +516,7 @@ class Mount:
             entry = run(KernelThread(self).request("lookup", directory.ino, name))
         except Failed as failed:
             entry = None
-            if failed.errno in (errno.EINTR, errno.ENOTCONN, errno.ECONNABORTED):
+            if failed.errno in (errno.EINTR, errno.ENOMEM, errno.ENOTCONN, errno.ECONNABORTED):
                 self.put(inode)
                 raise
         if entry and entry.node and (entry.st_ino, entry.generation) == (inode.ino, inode.generation):
