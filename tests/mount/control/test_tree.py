@@ -19,7 +19,19 @@ from scoutfs.quorum.status import Exchange, QuorumStatus, Role
 from tests.mount.fakes import FakeMember, FakeMount
 
 RECORDED = Path(__file__).parents[2] / "data" / "kernel" / "sysfs"
-OURS = {"connection", "control", "errors", "locks", "log", "metrics", "options", "pids", "requests", "waiting"}
+OURS = {
+    "connection",
+    "control",
+    "errors",
+    "key_ids",
+    "locks",
+    "log",
+    "metrics",
+    "options",
+    "pids",
+    "requests",
+    "waiting",
+}
 OUR_OPTIONS = {"mount_options/evict_timeout_ms": b"30000", "mount_options/metadata_cache_mb": b"0"}
 PRIVATE = {"errors", "locks", "log", "requests"}
 """Files that show names of files, which other users may not be allowed to see."""
