@@ -199,7 +199,7 @@ class CallingThread:
         ino: int = description[0]
         is_read_only = description[1]
         if is_read_only:
-            raise ScoutfsError("the file is on a read-only mount", errno.EROFS)
+            raise ScoutfsError("the volume is mounted read-only at this path", errno.EROFS)
         return ino
 
     @asynccontextmanager
