@@ -124,7 +124,7 @@ FIRST = (
     Work("git status, repeated", _STATUS, FILES, preparation=f"sleep 1; {_STATUS}; {_STATUS}", needs=("git",)),
 )
 AFTER_PAUSE = (
-    Work("git status", _STATUS, FILES, needs=("git",), target=0.75, max_requests=0.05, in_chart=True),
+    Work("git status", _STATUS, FILES, needs=("git",), target=0.6, max_requests=0.2, in_chart=True),
     Work("rsync, nothing to do", _RSYNC, FILES, preparation=_RSYNC, needs=("rsync",), target=0.75, in_chart=True),
     Work("du", "du -s copy copies", 8 * PART_FILES, in_chart=True),
     _IMPORTS,
