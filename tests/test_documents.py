@@ -28,9 +28,7 @@ def _rows(text: str) -> list[list[str]]:
 def test_the_readme_sets_up_hosts_with_the_commands_that_test_hosts_runs() -> None:
     steps = GuideSteps.read()
     commands = "\n".join(install_blocks(README))
-    assert commands.startswith(
-        "\n".join((steps.package, steps.check, steps.mkfs, steps.fstab, steps.mount, ""))
-    )
+    assert commands.startswith("\n".join((steps.package, steps.check, steps.mkfs, steps.fstab, steps.mount, "")))
 
 
 def test_the_upgrade_has_the_steps_that_test_hosts_runs() -> None:

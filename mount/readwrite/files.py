@@ -168,14 +168,14 @@ class ReadWriteFiles(FileLookup):
                 caller, capability = chowner(request, new.gid), _CHOWN
             else:
                 caller, capability = chowner(request, self._cache.known(ino).permissions()[2]), _FOWNER
-            arguments = set_attributes_and_compare, ino, new, caller
+            run = partial(through.run, set_attributes_and_compare, ino, new, caller)
             try:
-                changed, concerns_others = await _as_owner(request, capability, through.run, *arguments)
+                changed, concerns_others = await _as_owner(request, capability, run)
             except NotPermitted:
                 if not new.is_touch or size is not None:
                     raise
                 await self._check_touch(ino, request)
-                changed, _ = await through.run(*arguments)
+                changed, _ = await run()
             if new.atime is not None:
                 self.runner.access_times.forget(ino, new.atime)
             return changed
