@@ -7,6 +7,7 @@ it exits with 0 if the host is on, and with 2 if it is off.
 import contextlib
 import ipaddress
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -19,13 +20,19 @@ from scoutfs.host import linux
 from scoutfs.host.addresses import is_local
 from scoutfs.tools.fence_table import SSH, TableRow, canonical, parse_table
 
+FAILOVER_TIME = 15.0
+"""Seconds for all fence requests of a failover, with one polling delay."""
+
 FENCE_TIME = 12.0
-"""Seconds for all lines of one host.  All fence requests of a failover share a limit of 15 seconds."""
+"""Seconds for all lines of one host."""
 
 QUESTION_TIME = 3.0
 """Seconds for a question beside the fence itself.  A host that is down must leave most of the time to its agent."""
 
 _IS_OFF = 2
+_IGNORING = re.compile(r"Ignoring unknown option|Ignoring option .* does not have value")
+"""The agents' warnings, except the one that a correct `verbose=0` causes."""
+_PARAMETER = re.compile(r'<parameter\s[^>]*?\bname="([^"]+)"')
 
 # Only a complete list from the right host is a proof.  Hence the last word, which is missing after a forced command or
 # a failed read.  Nodes in user space are not in sysfs, so a host that has one proves nothing.
@@ -42,9 +49,11 @@ class FenceTable:
     """The table in the file `path`.  The constructor raises ScoutfsError.
 
     environment: that of the agents, with the PATH in which they are found
+    polling: the seconds that can pass before the daemon sees a request
     """
 
-    def __init__(self, path: str, environment: Mapping[str, str]) -> None:
+    def __init__(self, path: str, environment: Mapping[str, str], polling: float = 0) -> None:
+        self._polling = polling
         self._path = path
         self._environment = environment
         try:
@@ -87,13 +96,15 @@ class FenceTable:
         """Yield the faults that the text of the table shows."""
         if not self._rows:
             yield f"{self._path} has no hosts: add a line for each"
+        limit = min(FENCE_TIME, FAILOVER_TIME - self._polling)
         for row in self._rows:
             if row.fault:
                 yield self._at(row, row.fault)
             elif all(other.agent == SSH for other in self._rows_of(row.addresses[0])):
                 yield self._at(row, "ssh cannot fence a host that is down: add a line with an agent")
-            elif (delay := row.settings.get("delay", "")).isdecimal() and int(delay) >= FENCE_TIME:
-                yield self._at(row, f"delay={delay} uses up the {FENCE_TIME:.0f} seconds of a fence: shorten it")
+            elif row.waits and (waits := self._waits_through(row)) >= limit:
+                text = f"the host's delays and waits add up to {waits:g} seconds, and a fence has {limit:g}"
+                yield self._at(row, f"{text} with SCOUTFS_FENCED_DELAY={self._polling:g}: shorten them")
 
     def check(self, hosts: Mapping[str, str]) -> Iterator[str]:
         """Yield whatever would make a fence fail.  Asks each agent for the status, and switches nothing off.
@@ -114,11 +125,19 @@ class FenceTable:
     def _rows_of(self, address: str) -> list[TableRow]:
         return [row for row in self._rows if canonical(address) in row.addresses]
 
+    def _waits_through(self, row: TableRow) -> float:
+        """Return the waits of a line and of those that are tried before it."""
+        return max(
+            sum(each.waits for each in self._rows_of(address) if each.number <= row.number and not each.fault)
+            for address in row.addresses
+        )
+
     def _at(self, row: TableRow, text: str) -> str:
         return f"{self._path}:{row.number}: {text}"
 
     def _switch_off(self, row: TableRow, deadline: float) -> None:
-        self._ask(row, "off", deadline - time.monotonic())
+        self._check_options(row, min(QUESTION_TIME, deadline - time.monotonic()))
+        _check_understood(row, self._ask(row, "off", deadline - time.monotonic()))
         self._check_reserved(row)
         # The agent has vouched for the result, so only a plain contradiction counts.  Some agents have no status.
         status = ""
@@ -131,12 +150,24 @@ class FenceTable:
         if row.agent == SSH:
             self._rids(row, row.addresses[0])
             return
+        self._check_options(row, FENCE_TIME)
         done = self._ask(row, "status", FENCE_TIME, also=_IS_OFF)
-        if "Ignoring unknown option" in done.stderr:
-            raise ScoutfsError(f"it does not know one of the options: see '{row.agent} -o metadata'")
+        _check_understood(row, done)
         if done.returncode == _IS_OFF and any(map(_is_this_host, row.addresses)):
             raise ScoutfsError("it reports this host as off, so the line names another machine: correct it")
         self._check_reserved(row)
+
+    def _check_options(self, row: TableRow, seconds: float) -> None:
+        """An agent that ignores an option acts on its default target.  For `metadata`, it acts on nothing."""
+        try:
+            done = self._ask(row, "metadata", seconds)
+        except ScoutfsError:
+            return  # An administrator's own agent may know only `off`.
+        if known := {name.replace("-", "_") for name in _PARAMETER.findall(done.stdout)}:
+            for name, _ in row.options:
+                if name.replace("-", "_") not in known and name.lower() not in ("action", "option"):
+                    raise ScoutfsError(f"it does not know the option {name}: see '{row.agent} -o metadata'")
+        _check_understood(row, done)
 
     def _ask(self, row: TableRow, action: str, seconds: float, also: int = 0) -> subprocess.CompletedProcess[str]:
         options = [("action", action), *(each for each in row.options if each[0].lower() not in ("action", "option"))]
@@ -190,6 +221,12 @@ class FenceTable:
             said = " ".join((done.stderr or done.stdout).split())
             raise ScoutfsError(f"exit status {done.returncode}{said and ': '}{said}")
         return done
+
+
+def _check_understood(row: TableRow, done: subprocess.CompletedProcess[str]) -> None:
+    # The agent's warning is not repeated, because it may quote a password.
+    if _IGNORING.search(done.stderr):
+        raise ScoutfsError(f"it ignores an option or its value: see '{row.agent} -o metadata'")
 
 
 def _is_this_host(address: str) -> bool:

@@ -23,6 +23,14 @@ _OLD_NAMES = {"port": "plug", "ipaddr": "ip", "login": "username", "passwd": "pa
 """Names that the agents accept for the same option."""
 _TARGETS = ("plug", "uuid", "key", "nodename", "target", "status_file")
 """The options by which agents select a host."""
+_SELECTORS = (
+    *_TARGETS,
+    *("ip", "ipport", "host", "hostname", "address", "url", "uri", "systems_uri", "serial_device"),
+    *("switch", "outlet", "slot", "blade", "node", "name", "id", "vm", "domain", "partition", "managed"),
+    *("region", "zone", "project", "resourcegroup", "namespace", "suborg"),
+)
+"""Also the options that select the switch, controller or cloud in which a target is looked up."""
+_SECONDS = re.compile(r"\d+(\.\d+)?")
 _UNSAFE_FLAGS = ("help", "version", "missing_as_off")
 """With these, an agent succeeds without having found the host."""
 
@@ -47,6 +55,22 @@ class TableRow:
     def settings(self) -> dict[str, str]:
         """The options under the names that an agent gives them."""
         return {_usual_name(name): value for name, value in self.options}
+
+    @property
+    def selection(self) -> dict[str, str]:
+        """The options that select the machine; all options if none is known to do so."""
+        settings = self.settings
+        known = {name: settings[name] for name in _SELECTORS if name in settings}
+        return {name: value.lower() if name == "ip" else value for name, value in known.items()} or settings
+
+    @property
+    def waits(self) -> float:
+        """The seconds that the options tell the agent to sleep during a fence."""
+        settings = self.settings
+        times = {"delay": 1, "stonith_status_sleep": 1, "power_wait": len(settings.get("plug", "").split(","))}
+        return sum(
+            n * float(found[0]) for name, n in times.items() if (found := _SECONDS.match(settings.get(name, "")))
+        )
 
 
 def parse_table(text: str) -> list[TableRow]:
@@ -91,6 +115,8 @@ def _fill(row: TableRow, line: str) -> None:
             raise BadValue(f"the value of {name} begins with a typographic quotation mark: use \" or '")
         if row.agent != SSH and row.settings.get(_usual_name(name), value) != value:
             raise BadValue(f"{name} is given twice: remove one")
+        if _usual_name(name) in _SELECTORS and not all(part.strip() for part in value.split(",")):
+            raise BadValue(f"a value of {name} is empty, so the agent could act on another machine: fill it in")
         row.options.append((name, value))
     settings = row.settings
     if settings.get("action", "off").lower() != "off":
@@ -133,7 +159,7 @@ def _conflict(row: TableRow, other: TableRow) -> str:
             if name in ours and name in theirs and ours[name] != theirs[name]:
                 remedy = f"remove one, or write {name}=A,B if both must be off"
                 return f"line {other.number} gives the same host another {name}: {remedy}"
-    elif ours and ours == theirs and (":" in row.addresses[0]) == (":" in other.addresses[0]):
+    elif ours and row.selection == other.selection and (":" in row.addresses[0]) == (":" in other.addresses[0]):
         remedy = "correct one, or list the addresses of one host in one line, separated by commas"
         return f"line {other.number} switches off the same machine for another address: {remedy}"
     return ""

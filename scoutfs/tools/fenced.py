@@ -4,6 +4,7 @@ The configuration file and the command's interface are the same as for the kerne
 directory differs: user-space nodes publish their requests in `/run/scoutfs/*/fence/*`.
 """
 
+import argparse
 import contextlib
 import errno
 import filecmp
@@ -38,7 +39,7 @@ from scoutfs.metadata.mounts import NO_ADDRESS, node_addresses
 from scoutfs.storage import Device
 from scoutfs.storage.confirmations import confirm
 from scoutfs.tools.arguments import BadValue
-from scoutfs.tools.fence_agents import FenceTable
+from scoutfs.tools.fence_agents import FAILOVER_TIME, FenceTable
 from scoutfs.tools.fence_table import canonical
 from scoutfs.tools.host_names import resolve
 from scoutfs.tools.offline.super_blocks import read_meta_super
@@ -55,7 +56,6 @@ _PREFIX = "SCOUTFS_FENCED_"
 _STDOUT = 1
 _STDERR = 2
 _CONFIG_TIME = 30.0
-_FAILOVER_TIME = 15.0
 _RUNS_TABLE = b"scoutfs-fenced --table"
 """The words by which `fence-agent` is recognized.  Any other command cannot be checked without fencing a host."""
 _RID = re.compile(r"[0-9a-f]{16}")
@@ -122,7 +122,15 @@ def main(argv: Sequence[str] | None = None) -> int:
     arguments = _parser().parse(argv)
     if arguments.table:
         return _fence_by_table(arguments.table)
-    path = os.environ.get(_PREFIX + "CONFIG_FILE") or CONFIG_FILE
+    path = Path(os.environ.get(_PREFIX + "CONFIG_FILE") or CONFIG_FILE).absolute()
+    if arguments.check:
+        arguments.check = [str(Path(device).absolute()) for device in arguments.check]
+    # Relative paths in the settings and the table must mean the same for a check, a test and the service.
+    with contextlib.chdir(path.parent if os.access(path, os.R_OK) else "/"):
+        return _run(arguments, str(path))
+
+
+def _run(arguments: argparse.Namespace, path: str) -> int:
     try:
         _log(f"reading config file {path}")
         config = load_config(path)
@@ -185,8 +193,8 @@ def load_config(path: str) -> Config:
     if unknown_line:
         remedy = "write NAME=VALUE without spaces around =, and quote a value with spaces"
         faults.append(f"{path}:{unknown_line}: bash cannot run this line: {remedy}")
-    if delay >= _FAILOVER_TIME:
-        text = f"a new leader waits only {_FAILOVER_TIME:.0f} seconds for a fence: use {DELAY:g}"
+    if delay >= FAILOVER_TIME:
+        text = f"a new leader waits only {FAILOVER_TIME:.0f} seconds for a fence: use {DELAY:g}"
         faults.append(f"{path}: SCOUTFS_FENCED_DELAY={given}, but {text}")
     return Config(delay, command, shown[_PREFIX + "RUN_ARGS"], dict(sorted(shown.items())), environment, tuple(faults))
 
@@ -361,7 +369,7 @@ def _problems(config: Config, devices: Sequence[str] | None) -> Iterator[str]:
             return
         if len(config.arguments.split()) != 1:
             raise ScoutfsError(f"{_PREFIX}RUN_ARGS must be the path of the table, without spaces")
-        table = FenceTable(config.arguments.strip(), config.environment)
+        table = FenceTable(config.arguments.strip(), config.environment, config.delay)
     except (OSError, ScoutfsError) as error:
         yield str(error)
         return

@@ -74,7 +74,7 @@ def test_an_agent_gets_its_options(host: Path) -> None:
     assert done.returncode == 0
     assert done.stderr == f"fence-agent: rid {RID} at 10.0.0.1: fenced by fence_power\n"
     assert (host / "input").read_text() == "".join(
-        f"action={action}\nip=10.1.0.1\nusername=admin\n" for action in ("off", "status")
+        f"action={action}\nip=10.1.0.1\nusername=admin\n" for action in ("metadata", "off", "status")
     )
 
 

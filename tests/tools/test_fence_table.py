@@ -1,6 +1,7 @@
 """A fence hits the right host or fails, and `scoutfs-fenced --check` says so beforehand."""
 
 import os
+import re
 from pathlib import Path
 
 import pytest
@@ -54,6 +55,7 @@ def fence(table: str, address: str = "10.0.0.3") -> tuple[bool, list[str]]:
         "::ffff:10.0.0.3 fence_switch plug=3",
         "10.0.9.3,10.0.0.3 fence_switch plug=3",
         f"10.0.0.2 fence_switch plug='2\nhost agent options\n{ROW}",
+        f"{ROW} ip=a ipport=1\n10.0.0.4 fence_switch plug=3 ip=a ipport=2",
         f"{ROW}\n{ROW}\nfd00::3 fence_switch plug=3",
     ],
 )
@@ -93,6 +95,10 @@ def test_passwords(written: str, meant: str) -> None:
         (f"{ROW}\n  lanplus=1", "continue in line 2"),
         (f"{ROW}\n10.0.0.3 fence_switch plug=4", "line 2 gives the same host another plug"),
         (f"{ROW}\n10.0.0.4 fence_switch plug=3", "line 2 switches off the same machine"),
+        (f"{ROW} ip=a\n10.0.0.4 fence_switch ipaddr=A port=3 lanplus=1", "line 2 switches off the same machine"),
+        ("10.0.0.3 fence_switch plug= # 3", "plug is empty"),
+        (f"{ROW},", "plug is empty"),
+        (f"{ROW} ip=' '", "ip is empty"),
         ("10.0.0.3 plug=3", "not followed by an agent"),
         ("10.0.0.3 fence_scsi key=3", "needs devices="),
         ("host3 fence_switch plug=3", "IP address"),
@@ -109,6 +115,62 @@ def test_a_doubtful_line_fails_the_fence_and_the_check(
     assert main(["--check"]) == 1
     for errors in (of_fence, capsys.readouterr().err):
         assert any("table:1: " in line and cause in line for line in errors.splitlines())
+
+
+WARNS = """grep -vE '^(action|plug)=' <<<"$given" | sed 's/^/Parse error: Ignoring unknown option /' >&2"""
+LISTS = """[[ $given != action=metadata* ]] || echo '<parameter name="plug" unique="0">'"""
+
+
+@pytest.mark.parametrize("telling", [WARNS, LISTS])
+@pytest.mark.parametrize("option", ["plugg=3", "Plug=3", "plug=3 pasword=secret"])
+def test_an_ignored_option_switches_nothing_off(
+    telling: str, option: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    command(tmp_path, "fence_own", f'given=$(cat)\n{telling}\nfence_switch <<<"plug=default\n$given"')
+    assert fence(f"10.0.0.3 fence_own {option}") == (False, [])
+    assert main(["--check"]) == 1
+    assert "secret" not in capsys.readouterr().err
+    assert fence("10.0.0.3 fence_own plug=3") == (True, ["3"])
+
+
+@pytest.mark.parametrize("otherwise", ["exit 1", "exit 0", "exec sleep 60"])
+@pytest.mark.parametrize("option", ["", "plugg=4"])
+def test_an_agent_that_knows_only_off(
+    otherwise: str, option: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(fence_agents, "QUESTION_TIME", 0.1)
+    body = f'given=$(cat)\n[[ $given == action=off* ]] || {otherwise}\n{WARNS}\nfence_switch <<<"$given"'
+    command(tmp_path, "fence_own", body)
+    assert fence(f"10.0.0.3 fence_own plug=3 {option}") == (not option, ["3"])
+
+
+@pytest.mark.parametrize(
+    ("polling", "table", "status"),
+    [
+        (5, f"{ROW} delay=11", 1),
+        (2, f"{ROW} delay=11", 0),
+        (2, f"{ROW} power_wait=20", 1),
+        (2, f"{ROW} delay=6.5 power-wait=6", 1),
+        (2, f"{ROW},4 power_wait=6", 1),
+        (2, f"{ROW} delay=6\n{ROW} delay=6", 1),
+        (2, f"{ROW} delay=6\n10.0.0.4 fence_switch plug=4 delay=6", 0),
+    ],
+)
+def test_waits_are_added_up(polling: int, table: str, status: int) -> None:
+    Path("table").write_text(table)
+    Path("conf").write_text(f"{Path('conf').read_text()}SCOUTFS_FENCED_DELAY={polling}")
+    assert main(["--check"]) == status
+
+
+def test_relative_paths_begin_at_the_configuration(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    Path("table").write_text(ROW)
+    Path("elsewhere").mkdir()
+    Path("elsewhere/table").write_text("10.0.0.3 fence_switch plug=dead")
+    monkeypatch.chdir("elsewhere")
+    monkeypatch.setenv("SCOUTFS_FENCED_CONFIG_FILE", "../conf")
+    assert main(["--check"]) == 0
+    assert main(["--test", RID, "10.0.0.3"]) == 0
+    assert (tmp_path / "off.3").exists()
 
 
 def test_success_needs_a_host_that_is_off() -> None:
@@ -152,7 +214,7 @@ def test_each_member_needs_a_line(is_mounted: bool, capsys: pytest.CaptureFixtur
     arguments = ["--check"] if is_mounted else ["--check", "disk"]
     Path("table").write_text("192.0.2.201 fence_switch plug=1\n")
     assert main(arguments) == 1
-    assert "table has no line for 192.0.2.202, a member of disk" in capsys.readouterr().err
+    assert re.search(r"table has no line for 192.0.2.202, a member of \S*disk", capsys.readouterr().err)
     Path("table").write_text("192.0.2.201 fence_switch plug=1\n192.0.2.202 fence_switch plug=2\n")
     assert main(arguments) == 0
 
