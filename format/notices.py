@@ -24,6 +24,8 @@ class NoticeKind(IntEnum):
     """The inode has another owner, group, set-ID bit or sticky bit.  The body is its item value, or empty."""
     MOVED = 2
     """The directory has another name or parent.  The body is empty."""
+    REMOVED = 3
+    """The directory has been removed or replaced."""
 
 
 class Notice(NamedTuple):

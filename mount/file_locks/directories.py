@@ -15,6 +15,7 @@ The node cannot see a program that is blocked by the guard.  So nodes with an op
 import errno
 import math
 import os
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -36,6 +37,8 @@ FIRST_PAUSE = 0.05
 """Seconds after which a node whose request was refused asks again.  The pause doubles up to `TURN`."""
 TURN = 1.0
 """Seconds after which a node asks for a token that it has given away, or releases one that it no longer uses."""
+TURNS_MAX = 2
+"""Number of turns for which a node asks per `TURN` and user.  Otherwise idle open directories could keep it busy."""
 REFUSALS_MAX = 5
 """Number of refusals in quick succession after which the guard queues up, because programs keep the lock busy."""
 ROOT_TIMEOUT = 1.0
@@ -132,6 +135,8 @@ class DirectoryLocks:
         self._directories: dict[int, _Directory] = {}
         self._unstarted: list[_Directory] = []
         self._added = trio.Event()
+        self._waiting = Counter[int]()
+        """Number of directories that lack their token, by the user who opened them first."""
 
     async def opened(self, ino: int, request: Request) -> Claim:
         """Return the handle for an OPENDIR.  Raises OSError (ENOLCK) if the node gets neither token nor guard."""
@@ -197,7 +202,10 @@ class DirectoryLocks:
         guard = directory.guard
         while directory.is_used or guard.is_open:
             if directory.is_used:
-                if await self._obtain(directory):
+                self._waiting[directory.uid] += 1
+                has_token = await self._obtain(directory)
+                self._waiting -= Counter([directory.uid])
+                if has_token:
                     await self._keep(directory)
             elif guard.is_queued:
                 await directory.changes_within(math.inf)
@@ -218,7 +226,7 @@ class DirectoryLocks:
             if openers:
                 await directory.guard.take()
                 directory.admit(openers)
-            if await self._wait(directory, pause):
+            if await self._wait(directory, pause * max(1, self._waiting[directory.uid] / TURNS_MAX)):
                 return True
             is_due = True
             pause = min(2 * pause, TURN)

@@ -99,6 +99,10 @@ class Notifications:
         while batch := b"".join(islice(messages, _EXPIRY_BATCH)):
             send_each(self._fd, batch)
 
+    def drop_dentry(self, dir_ino: int, name: bytes) -> None:
+        """Remove a dentry, even one that is in use, and detach any mount on it.  Blocks like `expire_dentries`."""
+        self._send(_CODE_INVAL_ENTRY, _INVAL_ENTRY.pack(node_of(dir_ino), len(name), 0) + name + b"\0")
+
     def invalidate_attributes(self, ino: int) -> bool:
         """Invalidate the attributes and ACLs of an inode.  Does not block.
 
@@ -237,6 +241,10 @@ class BlockingNotifications:
     async def expire_dentries(self, names: Iterable[tuple[int, bytes]]) -> None:
         """Expire dentries, each given by the inode number of its directory and its name."""
         await self._send(self._notifications.expire_dentries, names)
+
+    async def drop_dentry(self, dir_ino: int, name: bytes) -> None:
+        """Remove a dentry, see `Notifications.drop_dentry`."""
+        await self._send(self._notifications.drop_dentry, dir_ino, name)
 
     async def invalidate_pages(self, pages: Iterable[tuple[int, int, int]]) -> None:
         """Invalidate pages, each range given by inode number, start and length; dirty ones are written back first.

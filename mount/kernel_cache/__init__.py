@@ -68,5 +68,6 @@ Request handlers report events to this package, and never assign its fields.  Th
     pruning              eviction of unused inodes, which would keep other nodes from deleting files
     moved_directories    dentries of directories that another node has moved or renamed
     directory_guard      the node's own flock(2) lock on a directory
+    removed_directories  dentries of directories that another node has removed
     directory_names      names that keep submounts attached during a fence
 """

@@ -59,6 +59,10 @@ class DirectoryNames:
         """Return the inode number of the directory that the kernel has cached under a name, or None."""
         return self._inos.get((parent_ino, name))
 
+    def name_of(self, ino: int) -> _Name | None:
+        """Return the parent and the name under which the kernel has cached a directory, or None."""
+        return self._names.get(ino)
+
     def covered_files(self) -> dict[_Name, str]:
         """Return the names of the mount points that are not directories, each with its path.  Reads /proc."""
         self._covered = {}

@@ -49,6 +49,7 @@ from scoutfs.mount.kernel_cache.own_calls import OwnCalls
 from scoutfs.mount.kernel_cache.owners import Owners
 from scoutfs.mount.kernel_cache.pages import EndLoans, PageCacheInvalidator
 from scoutfs.mount.kernel_cache.pruning import InodePruning
+from scoutfs.mount.kernel_cache.removed_directories import RemovedDirectories
 
 KEPT = 3600.0
 """Timeout of cached attributes, dentries and listings, in seconds.  They are invalidated earlier if necessary."""
@@ -171,6 +172,9 @@ class KernelInodeCache:
             own_calls,
             lambda ino: self.directory_names.path(ino),
             self.pages.defer,
+        )
+        self.removed_directories = RemovedDirectories(
+            self._blocking_notifications, self.notifier, lambda ino: self.directory_names.name_of(ino), self.pages.defer
         )
         self.forced_lookups = ForcedLookups(own_calls)
         self.name_checks = NameChecks(
@@ -555,6 +559,8 @@ class KernelInodeCache:
             await self.owners.received(notice)
         elif notice.kind == NoticeKind.MOVED:
             await self.moved_directories.received(notice.ino)
+        elif notice.kind == NoticeKind.REMOVED:
+            await self.removed_directories.received(notice.ino)
 
     async def prune_unlinked(self) -> None:
         """Evict the unused inodes that are known to have no links, so that they can be deleted."""

@@ -36,6 +36,13 @@ class Notifier:
         if tenure.elsewhere >> bit & 1 and (elsewhere := await self._client.notices.send(notice)) is not None:
             tenure.elsewhere &= elsewhere
 
+    def created(self, ino: int) -> None:
+        """Record that this node has created an inode, without a checkpoint since.  No other node can know it yet."""
+        group, bit = divmod(ino, LOCK_GROUP)
+        if (tenure := self._tenures.get(group)) is None:
+            tenure = self._tenures[group] = _Tenure()
+        tenure.elsewhere &= ~(1 << bit)
+
     def lock_moved(self, group: int) -> None:
         """Record that this node is giving up the write lock of a group."""
         self._tenures.pop(group, None)

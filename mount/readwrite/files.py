@@ -566,12 +566,15 @@ class ReadWriteFiles(FileLookup):
         if inode.is_directory:
             self._cache.directory_names.add(dir_ino, name, inode.ino)
         self._cache.dentries.remove(dir_ino, name)
+        self._cache.notifier.created(inode.ino)
         return self._entry(inode, dir_ino, self._cache.name_timeout(dir_ino, name, inode.ino, pid))
 
     def _unlinked(self, inode: InodeItem | None) -> None:
         if inode is not None and not inode.nlink:
             self._client.ino_pools.removed(inode.ino)
             self._cache.may_be_unlinked(inode.ino)
+            if inode.is_directory:
+                self._cache.removed_directories.report_soon(inode.ino)
 
 
 def _check_retention(inode: InodeItem, flags: int, request: Request) -> None:

@@ -69,7 +69,10 @@ class Table(dict[bytes, bytes]):
         roots = Roots(device.add_tree(items, leaf=20) if items else NO_ROOT)
         data = SimpleNamespace(path="/dev/data", size=DATA_BLOCKS * 4096, read=numbered)
         volume: Any = SimpleNamespace(meta=device, data=data, fsid=FSID, fmt_vers=fmt_vers, metadata_path="/dev/meta")
-        return Filesystem(volume, get_roots=lambda: roots)
+        files = Filesystem(volume, get_roots=lambda: roots)
+        # There is no superblock, and no node that commits.
+        files._first_roots, files._current_roots = roots, lambda: roots
+        return files
 
 
 def numbered(offset: int, length: int) -> bytes:

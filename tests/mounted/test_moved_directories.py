@@ -3,6 +3,7 @@
 import contextlib
 import ctypes
 import os
+import shutil
 import time
 from functools import partial
 from pathlib import Path
@@ -11,7 +12,7 @@ import pytest
 
 from scoutfs.files.namespace.rename import RenameFlag
 from scoutfs.mount.kernel_cache.moved_directories import TIMEOUT
-from tests.mounted.cluster import Cluster, at_once
+from tests.mounted.cluster import Cluster, at_once, wait_until
 from tests.mounted.memory import memory_mount
 
 _AT_FDCWD = -100
@@ -49,6 +50,28 @@ def test_a_working_directory_has_moved_when_the_rename_returns(tops: list[Path])
         assert_is_in("b/other")
         (there / "b").rename(there / "a/b")
         assert_is_in("a/b/other")
+
+
+@pytest.mark.parametrize("how", ["rmdir", "rename"])
+def test_a_removed_working_directory_loses_its_path(tops: list[Path], how: str) -> None:
+    here, there = tops
+    for path in ("a/work", "next"):
+        (there / path).mkdir(parents=True)
+
+    def has_no_path() -> bool:
+        try:
+            return not os.getcwd()
+        except FileNotFoundError:
+            return True
+
+    with contextlib.chdir(here / "a/work"):
+        if how == "rmdir":
+            shutil.rmtree(there / "a")
+            (there / "a/work").mkdir(parents=True)
+        else:
+            (there / "next").rename(there / "a/work")
+        wait_until(has_no_path, "the notice", TIMEOUT)
+    assert (here / "a/work").stat().st_ino == (there / "a/work").stat().st_ino
 
 
 def test_two_nodes_that_move_each_others_directories_do_not_wait_for_each_other(tops: list[Path]) -> None:

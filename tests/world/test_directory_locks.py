@@ -116,6 +116,26 @@ def test_blocked_programs_take_turns_without_reopening(world: World) -> None:
 
 
 @simulated
+def test_many_idle_open_directories_cause_few_turns(world: World) -> None:
+    hosts = start(world, 1, 1)
+
+    def messages_within(seconds: float) -> int:
+        before = int(hosts[1].control("counters/net_send_messages"))
+        world.sleep(seconds)
+        return int(hosts[1].control("counters/net_send_messages")) - before
+
+    rates = []
+    for numbers in range(4), range(4, 24):
+        for number in numbers:
+            hosts[0].run(SystemCalls.mkdir, f"d/{number}")
+            for host in hosts:
+                Opened(host, f"d/{number}")
+        world.sleep(5 * TURN)
+        rates.append(messages_within(12 * TURN))
+    assert rates[1] < 2 * rates[0]
+
+
+@simulated
 def test_a_busy_host_does_not_starve_another(world: World) -> None:
     _, busy, other = start(world)
     holder = Opened(busy)

@@ -52,6 +52,14 @@ def test_chown_of_files_that_another_node_has_cached_keeps_the_lock(world: World
 
 
 @simulated
+def test_chown_of_new_files_does_not_wait_for_a_frozen_node(world: World) -> None:
+    changer, other = steps.start(world, 1, 1)
+    changer.run(create_files)
+    other.freeze()
+    changer.start(chown_all, 7).result(2.0)
+
+
+@simulated
 def test_chown_needs_no_answer_while_no_other_node_can_have_cached_the_file(world: World) -> None:
     leader, changer = steps.start(world, 1, 1)
     changer.run(create_files)

@@ -77,7 +77,11 @@ REQUESTS = [
     (op.LOOKUP, b"name\0", ("lookup", 7, b"name")),
     (op.FORGET, struct.pack("=Q", 5), ("forget", [(7, 5)])),
     (op.BATCH_FORGET, struct.pack("=IIQQQQ", 2, 0, 8 << 32, 1, 9 << 32, 2), ("forget", [(8, 1), (9, 2)])),
-    (op.SETATTR, setattr_in(1 | 2 | 16 | 32), ("setattr", 7, (0o4755, 11, None, -1_999_999_999, 8_000_000_002), None)),
+    (
+        op.SETATTR,
+        setattr_in(1 | 2 | 16 | 32),
+        ("setattr", 7, (0o4755, 11, None, -1_999_999_999, 8_000_000_002, False), None),
+    ),
     (op.SETATTR, setattr_in(4 | 8 | 32), ("setattr", 7, NewAttributes(gid=12), 500)),
     (op.SYMLINK, b"name\0target\0", ("symlink", 7, b"name", b"target")),
     (op.MKNOD, struct.pack("=4I", 0o20600, 0x801, 0o22, 0) + b"n\0", ("mknod", 7, b"n", 0o20600, 0x801)),

@@ -27,6 +27,7 @@ from scoutfs.mount.session.inflight import InflightRequests
 from scoutfs.storage import transfers
 from scoutfs.storage.device import Health
 from scoutfs.storage.lease import Lease
+from scoutfs.storage.system import SystemIO
 from scoutfs.storage.transfers import Transfer, Transfers
 from tests.mount import requests as op
 from tests.world.operations import Operations
@@ -89,6 +90,7 @@ class Mount:
     """Dispatcher on a socket, and its device, which has one byte at each offset: the offset plus `version`."""
 
     path, aio_descriptor, start = "disk", 0, 0
+    io = SystemIO()
 
     def __init__(self, queue: Queue, kernel: socket.socket, fuse: socket.socket) -> None:
         self.queue, self.kernel, self.fuse = queue, kernel, fuse
