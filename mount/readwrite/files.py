@@ -168,14 +168,16 @@ class ReadWriteFiles(FileLookup):
                 caller, capability = chowner(request, new.gid), _CHOWN
             else:
                 caller, capability = chowner(request, self._cache.known(ino).permissions()[2]), _FOWNER
-            run = partial(through.run, set_attributes_and_compare, ino, new, caller)
+            operation = set_attributes_and_compare
             try:
-                changed, concerns_others = await _as_owner(request, capability, run)
+                changed, concerns_others = await _as_owner(
+                    request, capability, through.run, operation, ino, new, caller
+                )
             except NotPermitted:
                 if not new.is_touch or size is not None:
                     raise
                 await self._check_touch(ino, request)
-                changed, _ = await run()
+                changed, _ = await through.run(operation, ino, new, caller)
             if new.atime is not None:
                 self.runner.access_times.forget(ino, new.atime)
             return changed
