@@ -180,6 +180,9 @@ class DirectoryLocks:
 
     def inherit(self, earlier: DirectoryLocks) -> None:
         """Take over the open directories of a fenced node, for which `locked` has returned nothing."""
+        # The guards outlast their node, and must not keep its caches in memory.
+        earlier._guards.path_of = self._guards.path_of
+        self._guards = earlier._guards
         for directory in earlier._directories.values():
             directory.lacks_token()
             self._add(directory)

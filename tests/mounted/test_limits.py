@@ -19,7 +19,8 @@ def test_the_limits_match_the_guide(cluster: Cluster):
         fcntl.flock(held, fcntl.LOCK_EX)
         with pytest.raises(BlockingIOError):
             fcntl.flock(beside, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        fcntl.flock(elsewhere, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        with pytest.raises(BlockingIOError):
+            fcntl.flock(elsewhere, fcntl.LOCK_EX | fcntl.LOCK_NB)
     finally:
         for fd in (held, beside, elsewhere):
             os.close(fd)
