@@ -1,4 +1,4 @@
-"""What Linux may cache for an hour on a `norecovery` mount, and its invalidation when a node writes after all."""
+"""The hour-long caches of Linux on a `norecovery` mount, and their invalidation when a node writes after all."""
 
 from contextlib import suppress
 

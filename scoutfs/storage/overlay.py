@@ -87,7 +87,7 @@ class Guarded(_View):
         self._real = real
         self._offset = offset
         self._lost = _block_at(real, offset)
-        """What is left of the block.  None if it is unreadable: a failing disk is too slow to try for each file."""
+        """The remains of the block.  None if it is unreadable: a failing disk is too slow to try for each file."""
         self._shown = _block_at(device, offset) or bytes(ALIGNMENT)
 
     def read(self, offset: int, length: int) -> bytes:

@@ -182,7 +182,7 @@ class ArchiveModel:
         return ino
 
     def add_twin(self, old: str, new: str) -> None:
-        """Have a file released that has another owner than `old`, but its contents and its birth time."""
+        """Release a file that has another owner than `old`, but its contents and its birth time."""
         if new not in self.volume.paths():
             ino = self.write(new, data=self.files[self.ino(old)].version.data)
             self.volume.set_inode(ino, crtime=self.volume.inode(self.ino(old)).crtime)
