@@ -336,6 +336,7 @@ def test_each_lock_grant_needs_a_new_version_once_the_kernel_module_has_joined(
     world: World, monkeypatch: pytest.MonkeyPatch, fails_over: bool
 ) -> None:
     """The kernel module reports a version even if it is open."""
+    world.has_key = False
     leader, host = start_clients(world, 1, can_fence=False)
     node = Operations(host)
     ino = new_file(node)
