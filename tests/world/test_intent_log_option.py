@@ -3,7 +3,7 @@
 import pytest
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.format.superblock import SuperBlockStruct
+from scoutfs.format.superblock import HAS_KEY, SuperBlockStruct
 from scoutfs.storage.volume import SUPER_OFFSET
 from scoutfs.tools.offline import change_intent_log
 from scoutfs.tools.offline.super_blocks import changed_super
@@ -36,7 +36,7 @@ def test_a_volume_is_used_with_logs_and_then_without(world: World) -> None:
         assert records(hosts[1]) == count
         assert [read(hosts[0], name) for name in ("before", "on")] == [b"data", b"data"]
         finish(world)
-    assert SuperBlockStruct.parse(world.storage.images[META].read(SUPER_OFFSET, 4096)).fmt_vers == 2
+    assert SuperBlockStruct.parse(world.storage.images[META].read(SUPER_OFFSET, 4096)).fmt_vers == 2 | HAS_KEY
 
 
 @simulated
