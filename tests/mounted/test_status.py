@@ -115,7 +115,7 @@ def test_the_state_of_a_cluster(
             (ScoutfsError("root of a container", errno.EPERM), 3),
             (ScoutfsError("bind mount of the control directory", errno.ENOENT), 3),
         ):
-            patches.setattr("scoutfs.tools.status.gather.Isolated", mock.Mock(side_effect=error))
+            patches.setattr("scoutfs.tools.status.gather.read_status", mock.Mock(side_effect=error))
             assert cli.main(["status", *PATIENT]) == status, error
     shown = capsys.readouterr().out
     assert all(str(member.directory) in shown for member in members)
