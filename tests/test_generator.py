@@ -42,6 +42,11 @@ def test_all_pages_with_an_fstab_line_are_checked() -> None:
     assert LINES.keys() >= {"README.md", "iscsi-cluster.md", "proxmox.md", "virtual-machines.md", "mount.scoutfs.8"}
 
 
+@pytest.mark.parametrize("page", sorted(LINES))
+def test_no_fstab_line_makes_the_boot_depend_on_the_volume(page: str) -> None:
+    assert "nofail" in LINES[page].split()[3].split(",")
+
+
 @pytest.mark.skipif(not FSTAB_GENERATOR.exists(), reason="needs systemd")
 @pytest.mark.parametrize("page", sorted(LINES))
 def test_a_missing_device_delays_logins_only_for_a_while_and_is_mounted_later(tmp_path: Path, page: str) -> None:
