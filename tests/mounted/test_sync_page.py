@@ -167,6 +167,8 @@ def test_a_kill_ends_a_waiting_sync_and_leaves_nothing(cluster: Cluster, volume:
         mount.kill(signal.SIGKILL, *roles)
 
     with opened(mount.directory) as root:
+        # A newer kernel sends one SYNCFS, after it has started to write the page.  The kill would abort that request.
+        assert syncfs(root) == 0
         (mount.directory / "file").write_text("contents")
         leader.kill(signal.SIGSTOP, "member")
         at_once(kill, lambda: results.append(syncfs(root)))
