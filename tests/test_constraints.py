@@ -46,7 +46,7 @@ def test_the_installed_packages_are_the_locked_ones_and_need_no_others() -> None
     installed = {canonicalize_name(package.name): package for package in metadata.distributions()}
     for name in installed.keys() & versions.keys():
         assert installed[name].version == versions[name], f"{name}: run make setup"
-    for name in installed.keys() & {*versions, "pyfuse3"}:
+    for name in installed.keys() & versions.keys():
         for requirement in map(Requirement, installed[name].requires or ()):
             if requirement.marker is None or requirement.marker.evaluate({"extra": ""}):
                 assert canonicalize_name(requirement.name) in versions, f"{name} needs {requirement}: {ADVICE}"

@@ -1,4 +1,4 @@
-"""A check that this installation is able to mount, which takes the patched pyfuse3 and all compiled modules.
+"""A check that this installation is able to mount, which takes pyfuse3 and all compiled modules.
 
 The check runs before every mount, and during `make setup` and `make install` (docs/design.md#speed).
 """
@@ -13,9 +13,6 @@ from pathlib import Path
 
 import scoutfs
 from scoutfs.errors import ScoutfsError
-
-BINDING_MARK = "+scoutfs"
-"""Marker that `scripts/install-binding` adds to the version string of the patched pyfuse3."""
 
 _BUILD = "install the ScoutFS package, or run `make install` or `make setup` in the source tree"
 
@@ -33,13 +30,11 @@ def check_installation() -> None:
         remedy = "mount on another host, or read the volume with `scoutfs cp -r [-m META] DEVICE / TARGET`"
         raise CannotMount("the host is big-endian", remedy)
     try:
-        import pyfuse3
+        import_module("pyfuse3")
     except ModuleNotFoundError:
         raise CannotMount("pyfuse3 is not installed") from None
     except ImportError as error:
         raise CannotMount(str(error), "install libfuse3, on Debian with `apt install fuse3`") from None
-    if BINDING_MARK not in pyfuse3.__version__:
-        raise CannotMount(f"pyfuse3 {pyfuse3.__version__} lacks the ScoutFS patch")
     modules = dict(compiled_modules())
     for name, source in modules.items():
         if not any(source.with_suffix(suffix).exists() for suffix in EXTENSION_SUFFIXES):

@@ -5,7 +5,8 @@ The modules:
     tree                              entry point: the files of `.scoutfs`
     state, metrics, health            their contents: the node's state, its metrics, and the cluster's health
     running_options, volume_options   options of the mount and of the volume that can change while it runs
-    handlers                          the FUSE requests for these files
+    filesystem                        these files as a pyfuse3 filesystem
+    handlers, relay                   how the kernel's requests reach it
     control_dentry, root_guard        what keeps them reachable while the root directory cannot be read
     listener                          the socket for commands
 """

@@ -1,86 +1,77 @@
-"""Request handlers for the control directory `.scoutfs`.  None of them blocks for more than a few seconds."""
+"""The dispatcher's handlers for `.scoutfs`, which pass its requests to pyfuse3 (docs/design.md#control-files).
+
+The replies return through the dispatcher, because pyfuse3 has no interrupts, no STATX, and no node IDs that differ
+from inode numbers.  Nor may it write to the kernel: see `scoutfs.mount.host.direct_replies`.
+"""
 
 import errno
 import os
-import time
-from collections.abc import Awaitable, Callable
+import struct
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+
+import trio
 
 from scoutfs.files.attributes import NewAttributes
 from scoutfs.format.checksum import Buffer
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.mount.control import tree as control
-from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, OpenReply, Request
+from scoutfs.mount.control.filesystem import ControlFilesystem
+from scoutfs.mount.control.relay import REPLY_MAX, Relay
+from scoutfs.mount.fuse.protocol import Entry, OpenReply, Request, node_of
 from scoutfs.mount.fuse.spool import Spooled
+
+LOOKUP, GETATTR, SETATTR, OPEN, READ, WRITE, RELEASE, READDIRPLUS = 1, 3, 4, 14, 15, 16, 18, 44
 
 _FOREVER = 10 * 365 * 86400.0
 """Timeout in seconds of a dentry that never changes."""
 
-Listed = list[tuple[bytes, int, Entry]]
-"""Name, inode number and attributes of each entry of a directory."""
+# The structures of <linux/fuse.h>.
+_TRANSFER_IN = struct.Struct("=QQI20x")
+_ATTR = struct.Struct("=QQ8x3q7I12x")
+_LISTED = struct.Struct("=Q136xI4x")
+"""The node ID and the length of the name in a struct fuse_direntplus."""
 
 
-class ControlFile:
-    """An open control file."""
+class OpenControlFile:
+    """A file that is open in pyfuse3, with the handle `fh`, for the user `uid`."""
 
-    def __init__(self, file: control.File) -> None:
-        self._file = file
-        self._contents: bytes | None = None
+    def __init__(self, relay: Relay, ino: int, fh: int, uid: int) -> None:
+        self._relay = relay
+        self.ino = ino
+        self.fh = fh
+        self.uid = uid
 
     async def read(self, offset: int, size: int, *, pages: bool = False, pid: int = 0, uid: int = 0) -> bytes:
-        """Return a part of the contents.  They are a snapshot, which is taken by each read at offset 0.
-
-        A read at EOF returns any lines that were appended since the snapshot, so that `tail -f` works.
-        """
-        contents = self._contents
-        if offset == 0 or contents is None:
-            if self._file.refresh is not None:
-                await self._file.refresh()
-            contents = self._file.read()
-            self._contents = contents
-        elif offset >= len(contents) and contents.endswith(b"\n"):
-            newer = self._file.read()
-            if newer.startswith(contents):
-                contents = newer
-                self._contents = newer
-        return contents[offset : offset + size]
+        """Read `size` bytes at `offset`, or fewer at EOF."""
+        parts = []
+        for start in range(offset, offset + size, REPLY_MAX):
+            wanted = _TRANSFER_IN.pack(self.fh, start, min(REPLY_MAX, offset + size - start))
+            parts.append(await self._relay.ask(READ, self.ino, wanted, uid))
+            if len(parts[-1]) < REPLY_MAX:
+                break
+        return b"".join(parts)
 
     async def write(self, offset: int, data: Buffer | Spooled, request: Request) -> int:
-        """Process the data of one write(2); the offset is ignored."""
-        if self._file.write is None:
-            raise OSError(errno.EACCES, os.strerror(errno.EACCES))
+        """Pass on the data of one write(2)."""
         if len(data) > control.WRITE_MAX:
             raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
-        pending = self._file.write(bytes(data))
-        if pending is not None:
-            await pending
-        return len(data)
+        body = _TRANSFER_IN.pack(self.fh, offset, len(data)) + bytes(data)
+        return struct.unpack("=I4x", await self._relay.ask(WRITE, self.ino, body, request.uid))[0]
 
-    def close(self) -> None:
-        """Do nothing: an open file has no resources."""
-
-
-class ControlDirectory:
-    """An open directory with the entries that it had when it was opened."""
-
-    def __init__(self, tree: control.ControlTree, entries: Listed) -> None:
-        self._tree = tree
-        self._entries = entries
-
-    async def readdir(self, start: int, reply: DirectoryReply) -> None:
-        """Add the entries from `start` on to the reply, until it is full."""
-        for next_id, (name, ino, attributes) in enumerate(self._entries[start:], start + 1):
-            if not reply.add(name, attributes, next_id):
-                break
-            if name not in (b".", b".."):
-                self._tree.remember(ino)
+    async def close(self) -> None:
+        """Release the handle."""
+        await self._relay.ask(RELEASE, self.ino, struct.pack("=Q16x", self.fh), self.uid)
 
 
 class ControlHandlers:
-    """Handlers for inode numbers from `control.FIRST_INO` up.  They raise OSError (ENOENT) if the file is gone.
+    """Handlers for inode numbers from `control.FIRST_INO` up.  They raise OSError.
 
-    owner: UID and GID of all control files
-    changed_at: mtime of the files, in nanoseconds since the epoch
+    The node's own probes pass through `.scoutfs`, and may hold up a cluster lock.  So they and the attributes of that
+    directory are answered at once, and do not queue for pyfuse3.
+
     probed: returns the reply if a lookup is one of this node's own probes, otherwise None
+    For the other arguments, see `ControlFilesystem`.
     """
 
     def __init__(
@@ -89,76 +80,79 @@ class ControlHandlers:
         owner: tuple[int, int],
         changed_at: int,
         probed: Callable[[Request], Awaitable[Entry | None]],
+        failed: Callable[[str, Exception], int],
     ) -> None:
+        self.relay = Relay()
+        self.filesystem = ControlFilesystem(tree, owner, changed_at, failed, self.relay.collect)
         self._tree = tree
-        self._owner = owner
-        self._changed_at = changed_at
         self._probed = probed
+
+    def adopt(self, earlier: ControlHandlers, handles: Mapping[int, object]) -> dict[int, OpenControlFile]:
+        """Return the control files among a fenced node's handles, now open here.  Those that are gone are left out."""
+        adopted = {}
+        for handle, file in handles.items():
+            if isinstance(file, OpenControlFile):
+                with suppress(FileNotFoundError):
+                    fh = self.filesystem.adopt(earlier.filesystem, file.ino, file.fh)
+                    adopted[handle] = OpenControlFile(self.relay, file.ino, fh, file.uid)
+        return adopted
 
     async def lookup(self, parent: int, name: bytes, request: Request) -> Entry:
         if parent == ROOT_INO:
             self._tree.remember(control.FIRST_INO)
-            root = self.getattr(control.FIRST_INO)
+            top = self._top()
             # Never let this dentry expire: a new lookup would block behind any create in the root directory.
-            root.entry_timeout = _FOREVER
-            return root
+            top.entry_timeout = _FOREVER
+            return top
         if (file := await self._probed(request)) is not None:
             return file
-        if name in (b".", b".."):
-            ino = parent if name == b"." else self._tree.parent(parent)
-            attributes = self.getattr(ino)
-            self._tree.remember(ino)
-            return attributes
-        ino, entry = self._tree.lookup(parent, name)
-        return self._attributes(ino, entry)
+        return _entry(await self._ask_to_the_end(LOOKUP, parent, name + b"\0", request))
 
     def forget(self, ino: int, count: int) -> None:
         self._tree.forget(ino, count)
 
-    def getattr(self, ino: int, request: Request | None = None) -> Entry:
-        return self._attributes(ino, self._tree.entry(ino))
+    async def getattr(self, ino: int, request: Request) -> Entry:
+        if ino == control.FIRST_INO:
+            return self._top()
+        return _entry(await self.relay.ask(GETATTR, ino, bytes(16), request.uid))
 
-    def setattr(self, ino: int, new: NewAttributes, size: int | None, request: Request) -> Entry:
-        entry = self._tree.entry(ino)
-        if (new.mode, new.uid, new.gid) != (None, None, None):
-            raise OSError(errno.EPERM, os.strerror(errno.EPERM))
-        # Shells truncate a file before writing to it, so accept and ignore that for writable files.
-        if size is not None and (isinstance(entry, control.Directory) or entry.write is None):
-            raise OSError(errno.EACCES, os.strerror(errno.EACCES))
-        return self.getattr(ino)
+    async def setattr(self, ino: int, new: NewAttributes, size: int | None, request: Request) -> Entry:
+        values = new.mode, new.uid, new.gid, size  # in the order of their FATTR bits
+        valid = sum(1 << bit for bit, value in enumerate(values) if value is not None)
+        body = struct.pack("=I12xQ44xI4xII4x", valid, size or 0, new.mode or 0, new.uid or 0, new.gid or 0)
+        return _entry(await self.relay.ask(SETATTR, ino, body, request.uid))
 
-    def open(self, ino: int, flags: int, request: Request) -> tuple[ControlFile, OpenReply]:
-        entry = self._tree.entry(ino)
-        if not isinstance(entry, control.File):
-            raise OSError(errno.EISDIR, os.strerror(errno.EISDIR))
-        # The mode does not stop root from opening a read-only file for writing.
-        if flags & os.O_ACCMODE != os.O_RDONLY and entry.write is None:
-            raise OSError(errno.EACCES, os.strerror(errno.EACCES))
-        return ControlFile(entry), OpenReply(direct_io=True, keep_cache=True, noflush=True)
+    async def open(self, ino: int, flags: int, request: Request) -> tuple[OpenControlFile, OpenReply]:
+        (fh,) = struct.unpack("=Q8x", await self._ask_to_the_end(OPEN, ino, struct.pack("=I4x", flags), request))
+        file = OpenControlFile(self.relay, ino, fh, request.uid)
+        return file, OpenReply(direct_io=True, keep_cache=True, noflush=True)
 
-    def opendir(self, ino: int) -> ControlDirectory:
-        parent = self._tree.parent(ino)
-        entries = [(b".", ino, self.getattr(ino)), (b"..", parent, self.getattr(parent))]
-        entries += [(name, child, self._attributes(child, entry)) for name, child, entry in self._tree.entries(ino)]
-        return ControlDirectory(self._tree, entries)
+    async def readdir(self, ino: int, start: int, size: int, request: Request) -> Buffer:
+        """Return the reply to READDIRPLUS."""
+        wanted = _TRANSFER_IN.pack(ino, start, min(size, REPLY_MAX))
+        reply = bytearray(await self._ask_to_the_end(READDIRPLUS, ino, wanted, request))
+        at = 0
+        while at < len(reply):
+            child, name_length = _LISTED.unpack_from(reply, at)
+            struct.pack_into("=Q", reply, at, node_of(child))
+            at += _LISTED.size + name_length + -name_length % 8
+        return reply
 
-    def _attributes(self, ino: int, entry: control.TreeEntry) -> Entry:
-        """Return the attributes of a control file.  They can change at any time, so the kernel must not cache them."""
-        if isinstance(entry, control.Directory):
-            nlink = 2 + sum(isinstance(child, control.Directory) for child in entry.entries().values())
-            size = 0
-            # The kernel caches a listing until the mtime changes.
-            mtime = time.time_ns()
-        else:
-            nlink = 1
-            size = _size(entry)
-            mtime = self._changed_at
-        return Entry(0, ino, entry.mode, nlink, *self._owner, 0, size, 0, self._changed_at, mtime, self._changed_at)
+    async def _ask_to_the_end(self, opcode: int, ino: int, body: bytes, request: Request) -> bytes:
+        """Pass on a request whose reply Linux must get, because it hands out a reference.  None of these waits."""
+        with trio.CancelScope(shield=True):
+            reply = await self.relay.ask(opcode, ino, body, request.uid)
+        return reply  # noqa: RET504, because mypy cannot know that nothing cancels this scope
+
+    def _top(self) -> Entry:
+        """Return the attributes of `.scoutfs` itself."""
+        top = self.filesystem.attributes(control.FIRST_INO)
+        times = top.st_atime_ns, top.st_mtime_ns, top.st_ctime_ns
+        return Entry(0, top.st_ino, top.st_mode, top.st_nlink, top.st_uid, top.st_gid, 0, 0, 0, *times)
 
 
-def _size(file: control.File) -> int:
-    """Return the size of the current contents, or 0 if they are unreadable.  `tail` needs it to seek to the end."""
-    try:
-        return len(file.read())
-    except OSError:
-        return 0
+def _entry(reply: bytes) -> Entry:
+    """Decode a reply that ends with a struct fuse_attr."""
+    ino, size, *times, mode, nlink, uid, gid = _ATTR.unpack(reply[-_ATTR.size :])
+    atime, mtime, ctime = (seconds * 10**9 + rest for seconds, rest in zip(times[:3], times[3:]))
+    return Entry(0, ino, mode, nlink, uid, gid, 0, size, 0, atime, mtime, ctime)

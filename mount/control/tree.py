@@ -20,7 +20,7 @@ The kernel module does not have these:
     locks                       the file locks of all nodes, as JSON
 
 scoutfs(5) describes the contents.  `control_directory` builds the tree, `ControlTree` gives its entries inode numbers,
-and `handlers` serves them through FUSE.
+and `filesystem` serves them through pyfuse3.
 
 Contents are generated from memory when a file is read.  Only a `File` with a `refresh` function may block, for a few
 seconds at most, because it asks a device or the server.

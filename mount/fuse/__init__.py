@@ -2,7 +2,8 @@
 
 The modules:
 
-    dispatcher           entry point: decodes a request, runs its handler, and writes the reply
+    loop                 entry point: the tasks that read requests
+    dispatcher           decodes a request, runs its handler, and writes the reply
     protocol             requests and replies as the handlers see them
     handlers             interfaces that the handlers implement
     init_flags           the features that we choose in FUSE_INIT

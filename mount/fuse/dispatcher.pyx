@@ -25,11 +25,11 @@ from posix.unistd cimport read as read_from
 
 from scoutfs.mount.fuse.protocol cimport *
 
+import os
 from functools import partial
 
 import outcome
 import trio
-from pyfuse3 import resume
 from trio.lowlevel import current_task
 
 from scoutfs.errors import ScoutfsError
@@ -39,6 +39,7 @@ from scoutfs.files.namespace.rename import Names
 from scoutfs.host.waiting import interpreted
 from scoutfs.mount.fuse.backlog import LONG
 from scoutfs.mount.fuse.buffers import AT_ONCE
+from scoutfs.mount.fuse.loop import resume
 from scoutfs.mount.fuse.spool import Spooled
 from scoutfs.storage.transfers import Transfer
 
@@ -74,6 +75,7 @@ cdef extern from "<poll.h>" nogil:
         int fd
         short events, revents
     short POLLIN
+    int poll(pollfd* fds, unsigned long count, int timeout)
     int ppoll(pollfd* fds, unsigned long count, timespec* timeout, void* signals)
 
 cdef extern from "<sched.h>" nogil:
@@ -94,6 +96,7 @@ cdef enum:
     BATCH = 8  # number of requests whose transfers are submitted together
 
 cdef double TURN = 1e-3  # seconds for which a turn accepts new requests; parked reads then get as long again to finish
+cdef double PATIENCE = 50e-6  # seconds to busy-poll for the next request before other tasks run
 cdef double SPIN = 100e-6  # seconds to busy-poll before sleeping
 cdef double PAUSE = 10e-3  # seconds for which parking is disabled after a request other than a read suspends
 cdef double BACKOFF_MAX = 0.1  # maximum seconds for which parking is disabled after a turn ends with unfinished reads
@@ -240,7 +243,7 @@ cdef class _Memory:
 
 @cython.final
 cdef class Dispatcher:
-    """The callback to which the patched pyfuse3 passes raw requests.  See `scripts/pyfuse3.patch`.
+    """The reader of a connection's requests, for `scoutfs.mount.fuse.loop.RequestLoop`.
 
     fd: descriptor of the FUSE connection
     max_write: maximum number of bytes in a WRITE
@@ -309,7 +312,31 @@ cdef class Dispatcher:
         """Return how many requests of the kind `name` (see `TABLE`) have been answered."""
         return sum([count for count in (<_Row>self._named[name]).counts])
 
-    def __call__(self, size_t size, scope):
+    def read_requests(self, scope):
+        """Read and start requests for one `TURN`, or until none arrives within `PATIENCE`.
+
+        Returns an awaitable if a handler has suspended and needs the current task; await it in `scope`.  Otherwise
+        returns True, or False if the connection has ended.  Raises OSError.
+        """
+        cdef double patience = 0, end = _now() + TURN
+        cdef ssize_t size
+        cdef int error
+        while _has_request(self._fd, patience):
+            size = read_from(self._fd, self.buffer.base + self.buffer.start, self.buffer.end - self.buffer.start)
+            error = errno.errno if size < 0 else 0
+            if size > 0:
+                if (result := self.dispatch(size, scope)) is not True:
+                    return result
+            elif size == 0 or error == errno.ENODEV:
+                return False
+            elif error not in (errno.EINTR, errno.EAGAIN, errno.ENOENT):  # the caller may have been killed
+                raise OSError(error, f"cannot read a FUSE request: {os.strerror(error)}")
+            if _now() >= end:
+                break
+            patience = PATIENCE
+        return True
+
+    cpdef dispatch(self, size_t size, scope):
         """Start the request of `size` bytes in `buffer`, and keep reading requests while any reads are parked.
 
         Returns an awaitable if a handler has suspended and needs the current task, and True otherwise.
@@ -554,7 +581,7 @@ cdef class Dispatcher:
             size = read_from(self._fd, self.buffer.base + self.buffer.start, self.buffer.end - self.buffer.start)
             if size <= 0:
                 if size == 0 or errno.errno != errno.EAGAIN:
-                    connection.fd = -1  # pyfuse3 will get the same error and handle it
+                    connection.fd = -1  # `read_requests` will get the same error and handle it
                 break
             if (result := self._start(size, scope)) is not True:
                 return result
@@ -781,14 +808,8 @@ cdef class Dispatcher:
         return &reply.out
 
     cdef int _fail(self, _Row row, Request request, error) except -1:
-        """Reply with the errno of an exception.  Corruption and unexpected exceptions are also counted."""
-        number = errno.EIO
-        if not isinstance(error, (OSError, ScoutfsError)):
-            self._errors.unexpected(str(request), error)
-        elif error.errno == errno.EIO and not isinstance(error, (OSError, FileError)):
-            self._errors.damaged(str(request), error)
-        elif error.errno and 0 < error.errno < ERRNO_END:
-            number = error.errno
+        """Reply with the errno of an exception."""
+        cdef int number = error_number(self._errors, request, error)
         return 0 if row.result == NO_REPLY else self._send(request, number)
 
     cdef int _send(
@@ -815,6 +836,17 @@ cdef class Dispatcher:
         return request.name == "read" and not request.pages and (request.uid != 0 or bool(self.mapped))
 
 
+cpdef int error_number(errors, request, error) except -1:
+    """Return the errno for an exception.  Corruption and unexpected exceptions are also counted in `errors`."""
+    if not isinstance(error, (OSError, ScoutfsError)):
+        errors.unexpected(str(request), error)
+    elif error.errno == errno.EIO and not isinstance(error, (OSError, FileError)):
+        errors.damaged(str(request), error)
+    elif error.errno and 0 < error.errno < ERRNO_END:
+        return error.errno
+    return errno.EIO
+
+
 async def _woken(coroutine):
     """Resume a parked coroutine and await its result."""
     try:
@@ -828,6 +860,16 @@ cdef bint _is_innermost(scope, task) except -1:
     """Return True if `scope` is the task's innermost cancel scope.  Nested scopes cannot be moved to another task."""
     # trio has no public interface for this; without these attributes, no read is parked
     return getattr(task, "_cancel_status", False) is getattr(scope, "_cancel_status", True)
+
+
+cdef bint _has_request(int fd, double patience) noexcept:
+    """Return True if a request, or the end of the connection, arrives within `patience` seconds."""
+    cdef pollfd connection = pollfd(fd, POLLIN, 0)
+    cdef double end = _now() + patience
+    with nogil:
+        while not poll(&connection, 1, 0) and _now() < end:
+            sched_yield()  # the program that is to send it may need this processor
+    return connection.revents != 0
 
 
 cdef bint _wait(pollfd* fds, int count, double deadline) noexcept:

@@ -1,6 +1,6 @@
 """System calls for mounting and unmounting, and for acting on the kernel's caches of a mounted volume.
 
-We call mount(2) ourselves, or fusermount3 when unprivileged, and hand pyfuse3 a descriptor that is already mounted.
+We call mount(2) ourselves, or fusermount3 when unprivileged.
 This lets us report the kernel's errors and support all the generic mount options.
 """
 

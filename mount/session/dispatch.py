@@ -18,11 +18,11 @@ from scoutfs.format.checksum import Buffer
 from scoutfs.log import Log
 from scoutfs.mount.callers.credentials import known_caller
 from scoutfs.mount.control import tree as control
-from scoutfs.mount.control.handlers import ControlFile, ControlHandlers
+from scoutfs.mount.control.handlers import ControlHandlers, OpenControlFile
 from scoutfs.mount.file_locks.directories import Claim
 from scoutfs.mount.file_locks.handlers import LockHandlers
 from scoutfs.mount.fuse.backlog import Backlog
-from scoutfs.mount.fuse.dispatcher import Dispatcher
+from scoutfs.mount.fuse.dispatcher import Dispatcher, error_number
 from scoutfs.mount.fuse.free_space import SpaceNow
 from scoutfs.mount.fuse.handlers import Files, Ioctl, OpenedDirectory, OpenedFile
 from scoutfs.mount.fuse.init_flags import DIRECT_IO_ALLOW_MMAP, HAS_EXPIRE_ONLY, MAX_WRITE, MINOR_OF_6_16, init_reply
@@ -121,11 +121,11 @@ async def _call(commit: Callable[[], Awaitable[None]]) -> None:
 
 
 class Operations:
-    """Operations object for pyfuse3.  Requests without a method here go straight to `files` or to the control files.
+    """A node's request handlers.  Requests without a method here go straight to `files` or to `control`.
 
     fuse: descriptor of the connection
     files: handlers for files of the volume
-    tree: control files below `.scoutfs`; requests for them never block
+    tree: control files below `.scoutfs`; requests for them never wait for long
     statfs: returns the free space; may wait for a server
     errors: counts of failed requests
     root_ctime: time of the control files, in nanoseconds since the epoch
@@ -199,7 +199,7 @@ class Operations:
         self._init_reply = partial(init_reply, acl=acl, keeps_pages=keeps_pages, locks=file_locks is not None)
         self._notifications = notifications or Notifications(fuse)
         self._notifications.backlog = backlog
-        self._control = ControlHandlers(tree, owner, root_ctime, self._probed)
+        self.control = ControlHandlers(tree, owner, root_ctime, self._probed, partial(error_number, errors))
         # Reading must not block the event loop if the caller of a request is killed just before.
         os.set_blocking(fuse, False)
         names = control.FIRST_INO, control.NAME
@@ -212,7 +212,7 @@ class Operations:
         self._open = self.raw_handler.handles
 
     def inherit(self, earlier: Operations, retired: Mapping[int, int]) -> None:
-        """Continue the FUSE session of a fenced node.  Requests with one of its file handles fail.
+        """Continue the FUSE session of a fenced node.  Requests with its handles of the volume's files fail.
 
         retired: lookup counts of the inodes that it has retired
         """
@@ -224,6 +224,7 @@ class Operations:
             # Open directories stay usable.
             self.directory_locks.inherit(earlier.directory_locks)
             self._open |= {fh: claim for fh, claim in earlier._open.items() if isinstance(claim, Claim)}
+        self._open |= self.control.adopt(earlier.control, earlier._open)
         self.files.root.inherit_doubt()
         self.initialized.set()
 
@@ -237,7 +238,7 @@ class Operations:
         if (own := getattr(self, name, None)) is not None:
             return own, own
         refuse = partial(_refuse, _CONTROL_ERRORS.get(name, errno.EPERM))
-        return getattr(self.files, name), getattr(self._control, name, refuse)
+        return getattr(self.files, name), getattr(self.control, name, refuse)
 
     def init(self, major: int, minor: int, readahead: int, flags: int, request: Request) -> bytes:
         self.initialized.set()
@@ -277,7 +278,7 @@ class Operations:
             if owed > count:
                 self.retired[ino] = owed - count
             elif owed < count:
-                handlers = self._control if ino >= control.FIRST_INO else self.files
+                handlers = self.control if ino >= control.FIRST_INO else self.files
                 handlers.forget(ino, count - owed)
 
     async def _probed(self, request: Request) -> Entry | None:
@@ -286,7 +287,7 @@ class Operations:
     def read(self, fh: int, offset: int, size: int, request: Request) -> Awaitable[Buffer]:
         file: OpenedFile | None = self._open.get(fh)
         if file is None:
-            _refuse(errno.EIO)  # a control file that was opened before the rejoin
+            _refuse(errno.EIO)  # the file was opened before the rejoin
         return file.read(offset, size, pages=request.pages, pid=request.pid, uid=request.uid)
 
     def write(self, fh: int, offset: int, data: Buffer | Spooled, request: Request) -> Awaitable[int]:
@@ -333,26 +334,28 @@ class Operations:
         file = self._open.get(fh)
         return self.ioctls[number](file if hasattr(file, "read") else None, address, argument, request)
 
-    def release(self, fh: int, request: Request) -> None:
+    def release(self, fh: int, request: Request) -> Awaitable[None] | None:
         if self._locks is not None:
             self._locks.release(request.ino, fh)
         if (file := self._open.pop(fh, None)) is not None:
-            file.close()
-        else:
-            self.retired_closed.set()
+            return file.close()  # only that of a control file has to be awaited
+        self.retired_closed.set()
+        return None
 
-    async def opendir(self, ino: int, request: Request) -> tuple[OpenedDirectory | Claim, OpenReply]:
+    async def opendir(self, ino: int, request: Request) -> tuple[OpenedDirectory | Claim | None, OpenReply]:
         if self.directory_locks is not None and ino < control.FIRST_INO:
             return await self.directory_locks.opened(ino, request), OpenReply()
         if self.directory_locks is None and self.files.keeps_listings:
             # After one ENOSYS, the kernel opens directories without a request, and caches their listings.
             _refuse(errno.ENOSYS)
-        return await self._directory(ino, request), OpenReply()
+        return await self.files.opendir(ino, request) if ino < control.FIRST_INO else None, OpenReply()
 
     async def readdir(self, ino: int, fh: int, start: int, size: int, request: Request) -> Buffer:
+        if ino >= control.FIRST_INO:
+            return await self.control.readdir(ino, start, size, request)
         directory = self._open.get(fh)
         if directory is None or isinstance(directory, Claim):
-            directory = await self._directory(ino, request)
+            directory = await self.files.opendir(ino, request)
         reply = DirectoryReply(size)
         await directory.readdir(start, reply)
         return reply.contents()
@@ -371,7 +374,9 @@ class Operations:
 
     def open_files(self) -> list[int]:
         """Return the inode numbers of the volume's open files.  Those that may have dirty pages come last."""
-        files = [file for file in self._open.values() if hasattr(file, "read") and not isinstance(file, ControlFile)]
+        files = [
+            file for file in self._open.values() if hasattr(file, "read") and not isinstance(file, OpenControlFile)
+        ]
         mapped = {file.ino for file in files if getattr(file, "may_be_mapped", False)}
         return [*({file.ino for file in files} - mapped), *mapped]
 
@@ -393,9 +398,6 @@ class Operations:
             request.ino == dir_ino or (request.name == "rename" and request.arguments[0].new_dir == dir_ino)
             for request in self.inflight.pending()
         )
-
-    async def _directory(self, ino: int, request: Request) -> OpenedDirectory:
-        return self._control.opendir(ino) if ino >= control.FIRST_INO else await self.files.opendir(ino, request)
 
 
 def _refuse(number: int, *arguments: object) -> NoReturn:

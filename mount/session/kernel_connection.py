@@ -7,11 +7,13 @@ import os
 import select
 from collections.abc import Callable, Iterable, Iterator
 
-import pyfuse3
+import trio
 
 from scoutfs.host.mount_table import mount_of, mount_table, mounted_at
 from scoutfs.mount.callers.threads import find_directory, has_own_proc
 from scoutfs.mount.control import tree as control
+from scoutfs.mount.control.handlers import ControlHandlers
+from scoutfs.mount.fuse.loop import RequestLoop
 from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.host import syscalls
 from scoutfs.mount.host.privileges import may_open_handles
@@ -20,10 +22,6 @@ from scoutfs.mount.host.syscalls import Probed, Refreshed
 from scoutfs.mount.kernel_cache.own_calls import OwnCalls
 from scoutfs.mount.session.dispatch import Operations
 
-IDLE_TASKS = 32
-"""Number of tasks that are kept ready for requests."""
-MAX_TASKS = 1 << 20
-"""Maximum number of request tasks.  It must never be reached, or even FUSE_INTERRUPT requests would go unread."""
 READAHEAD_KB = 4096
 """Readahead of the kernel in KiB: four requests of the maximum size."""
 
@@ -61,6 +59,7 @@ class KernelConnection:
         self.own_calls = OwnCalls(self)
         self.was_found_lost = False
         """True once `is_lost` has returned True."""
+        self._session: tuple[RequestLoop, ControlHandlers]
         self._hangups = select.poll()
         self._hangups.register(fuse, 0)
 
@@ -69,20 +68,24 @@ class KernelConnection:
     @contextlib.contextmanager
     def session(self, operations: Operations) -> Iterator[None]:
         """Return a context in which `serve` passes requests to the handlers of one node."""
-        # The binding closes its descriptor at the end, but the successor needs the connection.
-        pyfuse3.init(operations, f"/dev/fd/{os.dup(self.fuse)}", set())
+        self._session = RequestLoop(self.fuse, operations.raw_handler), operations.control
         try:
             yield
         finally:
-            pyfuse3.close(unmount=False)
+            del self._session
 
     async def serve(self) -> None:
         """Handle requests until the connection ends or `stop_serving` is called, and all handlers have returned."""
-        await pyfuse3.main(min_tasks=IDLE_TASKS, max_tasks=MAX_TASKS)
+        loop, handlers = self._session
+        async with trio.open_nursery() as nursery:
+            await nursery.start(handlers.relay.run, handlers.filesystem)
+            await loop.run()
+            nursery.cancel_scope.cancel()
 
     def stop_serving(self) -> None:
         """Stop reading requests.  Unread ones stay in the kernel's queue."""
-        pyfuse3.terminate()
+        loop, _ = self._session
+        loop.stop()
 
     def is_lost(self) -> bool:
         """Return True if Linux has closed the FUSE connection.

@@ -329,8 +329,7 @@ def fetch_passthrough(directory: Path) -> Path:
 
     The download goes to `directory`.  The example is kept in `build`, because pip installs build tools to fetch it.
     """
-    # a suffix of the version marks a patched release
-    name = f"pyfuse3-{version('pyfuse3').partition('+')[0]}"
+    name = f"pyfuse3-{version('pyfuse3')}"
     path = Path(__file__).parents[2] / "build" / f"{name}-passthroughfs.py"
     if path.exists():
         return path
@@ -345,20 +344,20 @@ def fetch_passthrough(directory: Path) -> Path:
 
 
 @contextlib.contextmanager
-def passed_through(script: Path, plain: Path, directory: Path, python: str | Path = sys.executable) -> Iterator[Path]:
-    """Mount the pass-through example `script` over the directory `plain`; `python` must have pyfuse3."""
+def passed_through(script: Path, plain: Path, directory: Path) -> Iterator[Path]:
+    """Mount the pass-through example `script` over the directory `plain`."""
     runner = Path(__file__).with_name("passthrough.py")
-    with running_filesystem([runner, script, plain], directory, python):
+    with running_filesystem([runner, script, plain], directory):
         yield directory
 
 
 @contextlib.contextmanager
-def running_filesystem(
-    command: Sequence[str | Path], directory: Path, python: str | Path = sys.executable
-) -> Iterator[None]:
+def running_filesystem(command: Sequence[str | Path], directory: Path) -> Iterator[None]:
     """Mount a filesystem in Python, a script with its arguments, on `directory`; unmount it at the end."""
     directory.mkdir(exist_ok=True)
-    process = subprocess.Popen([python, *command, directory], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    process = subprocess.Popen(
+        [sys.executable, *command, directory], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+    )
     try:
         wait_until(lambda: os.path.ismount(directory), f"the mount on {directory}")
         yield

@@ -16,7 +16,7 @@ Version:        %(awk -F '"' '/^version = / { print $2 }' pyproject.toml)
 Release:        1%{?dist}
 Summary:        Clustered shared-block-device filesystem in user space
 License:        GPL-2.0-only
-BuildRequires:  %{?python_package:%{python_package}-devel} gcc patch pkgconf fuse3-devel libaio-devel systemd-rpm-macros
+BuildRequires:  %{?python_package:%{python_package}-devel} gcc pkgconf fuse3-devel libaio-devel systemd-rpm-macros
 Requires:       %{?python_package} fuse3 fuse3-libs libaio util-linux
 Suggests:       fence-agents-all
 

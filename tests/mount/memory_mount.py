@@ -11,7 +11,6 @@ import sys
 from collections.abc import Iterable
 from typing import Any
 
-import pyfuse3
 import trio
 
 from scoutfs.files.attributes import NewAttributes, set_attributes
@@ -51,7 +50,6 @@ class OlderKernel(Notifications):
 def main() -> None:
     fuse = syscalls.attach("memory", sys.argv[1], parse_options(""), root_mode=0o40755)
     trio.run(serve, fuse)
-    pyfuse3.close(unmount=False)
 
 
 async def serve(fuse: int) -> None:
@@ -84,14 +82,14 @@ async def serve(fuse: int) -> None:
         root_ctime=root.inode.ctime,
         notifications=notifications,
     )
-    pyfuse3.init(operations, f"/dev/fd/{fuse}", set())
     async with trio.open_nursery() as nursery:
         nursery.start_soon(cache.run)
         nursery.start_soon(operations.files.runner.staging.run)
         nursery.start_soon(operations.inflight.watch)
         nursery.start_soon(obey, client, cache)
         print("mounted", flush=True)
-        await pyfuse3.main(max_tasks=10_000)
+        with attached.session(operations):
+            await attached.serve()
         nursery.cancel_scope.cancel()
     for ino in list(client.kept):
         client.drop_inode(ino, unlinked=True)

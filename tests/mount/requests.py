@@ -5,14 +5,18 @@ import stat
 import struct
 import weakref
 from collections.abc import Awaitable, Callable
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
+import outcome
 import pytest
 import trio
 
 from scoutfs.host import linux
+from scoutfs.mount.control.handlers import ControlHandlers
+from scoutfs.mount.control.relay import Relay
 from scoutfs.mount.session.dispatch import Operations
 
 LOOKUP, FORGET, GETATTR, SETATTR, READLINK, SYMLINK, MKNOD, MKDIR, UNLINK, RMDIR = 1, 2, 3, 4, 5, 6, 8, 9, 10, 11
@@ -66,13 +70,13 @@ class Connection:
         """Number of the latest request."""
 
     async def send(self, opcode: int, ino: int, body: bytes = b"", who: Any = ROOT) -> bytes | None:
-        """Pass a request on as the binding does; return the reply without its header, None if there is none."""
+        """Pass a request on as the request loop does; return the reply without its header, None if there is none."""
         self.unique = unique = self.unique + 2
         node = node_id(ino)
         message = struct.pack("=IIQQIII4x", 40 + len(body), opcode, unique, node, who.uid, who.gid, who.pid) + body
         memoryview(self.dispatcher.buffer)[: len(message)] = message
         with trio.CancelScope() as scope:
-            if (rest := self.dispatcher(len(message), scope)) is not True:
+            if (rest := self.dispatcher.dispatch(len(message), scope)) is not True:
                 await rest
         reply = os.pread(self.fd, os.lseek(self.fd, 0, os.SEEK_CUR), 0)
         os.lseek(self.fd, 0, os.SEEK_SET)
@@ -84,6 +88,15 @@ class Connection:
             assert size == 16
             raise Failed(-error, os.strerror(-error))
         return reply[16:]
+
+
+async def _ask_alone(handlers: ControlHandlers, *request: Any) -> bytes:
+    """Run pyfuse3 for just one request, because a process has only one, and a test may have several nodes."""
+    async with trio.open_nursery() as nursery:
+        await nursery.start(handlers.relay.run, handlers.filesystem)
+        reply = await outcome.acapture(Relay.ask, handlers.relay, *request)
+        nursery.cancel_scope.cancel()
+    return reply.unwrap()
 
 
 class Requests(Connection):
@@ -98,6 +111,7 @@ class Requests(Connection):
 
         super().__init__(dispatcher)
         self._handles: dict[int, SimpleNamespace] = {}
+        self.control.relay.ask = partial(_ask_alone, self.control)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.operations, name)

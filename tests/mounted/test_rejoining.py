@@ -198,7 +198,10 @@ def a_leader_gets_its_slot_back(hosts: Hosts) -> None:
     nr, *others = hosts.start()
     mount = hosts.mounts[nr]
     mount.control("mount_options/lock_idle_count").write_text("77")
-    await_rejoin(mount, fence(hosts, nr))
+    with mount.control("rid").open("rb", buffering=0) as rid:
+        await_rejoin(mount, fence(hosts, nr))
+        wait_until(lambda: "file access has returned" in mount.log(), "the change of the frontend")
+        assert rid.read(100).decode() == mount.read("rid")
     wait_until(lambda: "member" in mount.read("pids"), "the member")
     assert mount.read("mount_options/lock_idle_count") == "77"
     # its vote counts

@@ -31,7 +31,7 @@ from tests.release.records import (
 DOCUMENT, RECORDS, LOGS = "docs/conformance.md", "tests/release/results.json", "build/release-checks"
 PRODUCT = re.compile(
     r"(format|scoutfs|mount)/|pyproject\.toml"
-    r"|scripts/(compile|completion|constraints|functions|install|list-bundled|pyfuse3|setup|systemd/|packages/(?!test))"
+    r"|scripts/(compile|completion|constraints|functions|install|list-bundled|setup|systemd/|packages/(?!test))"
 )
 """Pattern of the paths that determine what users install."""
 

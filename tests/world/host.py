@@ -18,6 +18,7 @@ from scoutfs.mount.session.host import Host
 from scoutfs.mount.session.kernel_connection import KernelConnection
 from scoutfs.storage.device import AlignedBuffers
 from tests.mount.requests import Failed
+from tests.world.binding import replace_binding
 from tests.world.descriptor_calls import DescriptorCalls
 from tests.world.descriptors import Condition
 from tests.world.linux import KernelThread, Mount, run
@@ -158,7 +159,7 @@ def _forked(value: Any, copies: dict[int, Any]) -> Any:
 
 
 class _Kernel(KernelConnection):
-    """Connection to the simulated Linux.  It also takes the place of the binding, of which a process has only one."""
+    """Connection to the simulated Linux.  It also takes the place of the request loop."""
 
     def __init__(self, directory: str, mount: Mount, node_started: Callable[[], None], is_read_only: bool) -> None:
         super().__init__(directory, mount.connection.number, DEVICE, is_fuseblk=True, is_read_only=lambda: is_read_only)
@@ -176,6 +177,7 @@ class _Kernel(KernelConnection):
         # It also measures latencies in real time, so the size of `.scoutfs/metrics` would differ between runs.
         no_latencies = operations.latencies() | {"kinds": {}}
         operations.latencies = lambda: no_latencies
+        replace_binding(operations.control)
         self.is_serving = True
         self._node_started()
         yield
@@ -197,7 +199,7 @@ class _Kernel(KernelConnection):
                     # The dispatcher would decide by the real clock whether to park, so a seed would not replay.
                     parks = self._mount.scheduler.random.random() < self._mount.parking_rate
                     self._dispatcher.parks_from = 0 if parks else math.inf
-                    rest = self._dispatcher(len(message), scope)
+                    rest = self._dispatcher.dispatch(len(message), scope)
                     if rest is not True:
                         nursery.start_soon(self._read_requests, nursery)
                         await rest

@@ -153,6 +153,17 @@ def test_node_waits_for_a_lost_lock_before_it_retires_the_file(world: World, is_
 
 
 @simulated
+def test_an_open_control_file_stays_readable_and_shows_the_successor(world: World) -> None:
+    _, client = world.start(1, 1)
+    reader = client.shell()
+    file = reader.call("open", ".scoutfs/rid", os.O_RDONLY)
+    before = reader.call("read", file, 0)
+    world.await_rejoin(client, fence(world, client))
+    assert reader.call("read", file, 8) == before[8:]
+    assert before != reader.call("read", file, 0) == f"{client.control('rid')}\n".encode()
+
+
+@simulated
 def test_locks_are_checked_again_before_the_successor_gets_a_request(world: World) -> None:
     leader, client = world.create(1, 1)
     leader.mount("quorum_slot_nr=0")

@@ -167,7 +167,6 @@ def test_unmounting_a_busy_directory_fails(monkeypatch: pytest.MonkeyPatch):
             "pyfuse3 is not installed: install the ScoutFS package",
         ),
         ("raise ImportError('libfuse3.so.4: not found')", "libfuse3.so.4: not found: install libfuse3"),
-        ("__version__ = '3.5.0'", "pyfuse3 3.5.0 lacks the ScoutFS patch: install the ScoutFS package"),
     ],
 )
 def test_a_missing_fuse_binding_is_reported_in_one_line(tmp_path, binding, text, where):

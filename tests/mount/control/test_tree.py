@@ -12,9 +12,8 @@ from hypothesis import strategies as st
 
 from scoutfs.counters import COUNTER_NAMES
 from scoutfs.fencing.requests import FenceView
-from scoutfs.mount.control.handlers import ControlFile
+from scoutfs.mount.control.filesystem import ControlFile
 from scoutfs.mount.control.tree import FIRST_INO, ControlTree, Directory, File, control_directory
-from scoutfs.mount.fuse.protocol import Request
 from scoutfs.quorum.status import Exchange, QuorumStatus, Role
 from tests.mount.fakes import FakeMember, FakeMount
 
@@ -245,17 +244,17 @@ async def test_zone_blocks():
     mount = FakeMount()
     file = ControlFile(control_directory(mount).entries()["volume_options"].entries()["data_alloc_zone_blocks"])
     assert await file.read(0, 4096) == b""
-    assert await file.write(0, b"4194304\n", Request()) == 8
+    assert await file.write(b"4194304\n") == 8
     assert await file.read(0, 4096) == b"4194304"
     # another mount changes it
     mount.volume_options.committed = 2097152
     assert await file.read(0, 4096) == b"2097152"
     for data in (b"1", b"1048575", b"x", b"4194304 "):
         with pytest.raises(OSError) as caught:
-            await file.write(0, data, Request())
+            await file.write(data)
         assert caught.value.errno == errno.EINVAL
     assert "expected a number from 1048576" in mount.logged[0][1]
-    await file.write(0, b"\n", Request())
+    await file.write(b"\n")
     assert await file.read(0, 4096) == b""
 
 

@@ -57,7 +57,7 @@ class Mount:
         self._unique += 2
         message = struct.pack("=IIQQIII4x88x", 128, opcode, self._unique, op.node_id(ino), uid, 0, pid)
         memoryview(self._dispatcher.buffer)[: len(message)] = message
-        assert self._dispatcher(len(message), trio.CancelScope()) is True
+        assert self._dispatcher.dispatch(len(message), trio.CancelScope()) is True
 
     async def order(self) -> list[tuple[str, int]]:
         """Return name and thread of the requests in the order of their start, once all are answered."""

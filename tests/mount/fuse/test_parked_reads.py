@@ -131,9 +131,9 @@ class Mount:
             self.kernel.send(struct.pack("=IIQQIII4x40x", 80, opcode, number, op.node_id(7), 0, 0, number))
 
     async def serve(self) -> None:
-        """Pass one request on as the binding does."""
+        """Pass one request on as the request loop does."""
         with trio.CancelScope() as scope:
-            if (rest := self.dispatcher(self.fuse.recv_into(self.dispatcher.buffer), scope)) is not True:
+            if (rest := self.dispatcher.dispatch(self.fuse.recv_into(self.dispatcher.buffer), scope)) is not True:
                 await rest
 
     def replies(self) -> dict[int, bytes | int]:

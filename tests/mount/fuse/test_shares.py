@@ -55,7 +55,7 @@ class Mount:
             message += struct.pack("=QQII8xI4xx", 1, 0, 1, flags, os.O_DIRECT)
             memoryview(self._dispatcher.buffer)[: len(message)] = message
             with trio.CancelScope() as scope:
-                if (rest := self._dispatcher(len(message), scope)) is not True:
+                if (rest := self._dispatcher.dispatch(len(message), scope)) is not True:
                     await rest
 
         before = len(self.started)

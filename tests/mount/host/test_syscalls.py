@@ -45,7 +45,6 @@ def test_an_invalid_mount_namespace(tmp_path):
 
 def test_eviction_ignores_a_lack_of_file_descriptors(monkeypatch):
     """The eviction runs in the background: an exception would end the mount."""
-    pytest.importorskip("pyfuse3")
     from scoutfs.mount.session import kernel_connection
 
     def refuse(directory):
