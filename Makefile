@@ -21,10 +21,10 @@ bin := .venv/bin
 pytest := $(bin)/pytest --dist loadfile --no-loadscope-reorder
 installed := .venv/.setup-done
 for_demo := .venv/.demo-done
-recipes := pyproject.toml scripts/constraints.txt scripts/setup scripts/compile
+recipes := pyproject.toml setup.py scripts/constraints.txt scripts/setup scripts/compile
 ready := .venv/.compiled
-sources := format scoutfs mount tests scripts/compile scripts/list-bundled scripts/site_hooks.py $(filter-out %.c,$(wildcard scripts/bench/*))
-cython := $(shell find format scoutfs mount -name '*.pyx' -o -name '*.pxd')
+sources := format scoutfs mount tests setup.py scripts/compile scripts/install-tools scripts/list-bundled scripts/site_hooks.py $(filter-out %.c,$(wildcard scripts/bench/*))
+cython := $(shell find -L scoutfs -name '*.pyx' -o -name '*.pxd')
 # Python modules with a .pxd file are compiled too.
 compiled := $(cython) $(wildcard $(cython:.pxd=.py))
 

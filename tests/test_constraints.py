@@ -26,19 +26,19 @@ def locked_versions() -> dict[str, str]:
     return versions
 
 
-def test_every_declared_dependency_has_a_locked_version_that_fits() -> None:
+def test_every_declared_dependency_has_its_locked_version_as_its_lower_bound() -> None:
     declared = tomllib.loads((ROOT / "pyproject.toml").read_text())
     lists = [
         declared["build-system"]["requires"],
         declared["project"]["dependencies"],
-        *declared["project"]["optional-dependencies"].values(),
         *declared["dependency-groups"].values(),
     ]
     versions = locked_versions()
-    for requirement in map(Requirement, chain.from_iterable(lists)):
+    for requirement in (Requirement(line) for line in chain.from_iterable(lists) if isinstance(line, str)):
         version = versions.get(canonicalize_name(requirement.name))
         assert version is not None, f"{requirement} is not locked: {ADVICE}"
         assert version in requirement.specifier, f"{requirement} is locked at {version}: {ADVICE}"
+        assert f">={version}" in map(str, requirement.specifier), f"{requirement} is tested at {version}: {ADVICE}"
 
 
 def test_the_installed_packages_are_the_locked_ones_and_need_no_others() -> None:

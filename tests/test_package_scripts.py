@@ -4,6 +4,7 @@ import os
 import shutil
 import subprocess
 import sys
+import sysconfig
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -50,11 +51,10 @@ class Host:
         assert process.stdout.read(1) == b"x"  # /proc shows the command line only late in execve(2)
         return process.pid
 
-    def run(self, script: str, action: str, python: str = sys.executable) -> subprocess.CompletedProcess[str]:
-        """Run one of the Debian package's scripts, completed as by debhelper for a build with `python`."""
+    def run(self, script: str, action: str) -> subprocess.CompletedProcess[str]:
+        """Run one of the Debian package's scripts, completed as by debhelper."""
         services = (SCRIPTS / "packages/services").read_text() + f"\nruntime={self.directory}/run\n"
         text = (SCRIPTS / f"packages/debian/scoutfs.{script}").read_text().replace("#SERVICES#", services)
-        text = text.replace("#INTERPRETER#", (SCRIPTS / "packages/interpreter").read_text()).replace("#PYTHON#", python)
         environment = {
             "PATH": f"{self.directory}:{os.defpath}",
             "UNITS": str(self.directory),
@@ -145,18 +145,6 @@ def test_removal_stops_the_services(host: Host) -> None:
     assert host.states() == ["inactive"] * 3
 
 
-@pytest.mark.parametrize("action", ["install", "upgrade"])
-def test_a_host_without_the_python_of_the_package_is_refused_and_nothing_stops(host: Host, action: str) -> None:
-    done = host.run("preinst", action, "/nonexistent/python3.15")
-    assert done.returncode == 1
-    assert "built with /nonexistent/python3.15, which this host lacks" in done.stderr
-    assert host.states() == ["active"] * 3
-
-
-def test_the_python_of_the_distribution_is_left_to_the_dependencies(host: Host) -> None:
-    assert host.run("preinst", "install", "/usr/bin/python3.99").returncode == 0
-
-
 def make_rpm(directory: Path, python: str, missing: str) -> str:
     """Run `make rpm`'s script on a host like RHEL, whose `rpmbuild` prints its arguments.  Return the errors."""
     for tool in ("bash", "cat", "dirname", "grep", "mktemp", "rm", "sed", "tee"):
@@ -194,3 +182,45 @@ def test_make_rpm_refuses_a_chosen_python_that_is_too_old(tmp_path: Path) -> Non
 def test_make_rpm_prints_the_command_for_missing_packages(tmp_path: Path) -> None:
     missing = "rpm-build python3.15-devel fuse3-devel"
     assert make_rpm(tmp_path, "python3.15", missing) == f"rpm: missing packages; as root: dnf install {missing}\n"
+
+
+def installed_paths(prefix: str) -> list[str]:
+    """Return all paths that `make install` writes, and the words "system" and "services" if it may change those."""
+    script = """
+        source scripts/install-paths
+        printf '%s\\n' "${!links[@]}" "${completions[@]}" "$library" "$manuals" "$documents"
+        printf '%s\\n' "$units" "$generator" "$udev_rule"
+        if is_for_system; then echo system; fi
+        if has_services; then echo services; fi
+    """
+    environment = {"PATH": os.defpath, "PREFIX": prefix, "HOME": "/home/me"}
+    command = ["bash", "-euc", script]
+    return subprocess.check_output(command, cwd=SCRIPTS.parent, env=environment, text=True, timeout=60).splitlines()
+
+
+@pytest.mark.parametrize("prefix", ["/home/me/own", "/home/me/own/", "~/own"])
+def test_a_chosen_prefix_gets_everything_and_the_system_nothing(prefix: str) -> None:
+    paths = installed_paths(prefix)
+    assert "/home/me/own/sbin/mount.fuseblk.scoutfs" in paths
+    assert [path for path in paths if not path.startswith("/home/me/own/")] == []
+
+
+@pytest.mark.parametrize("prefix", ["", "/usr/local/"])
+def test_the_default_prefix_has_its_helpers_where_mount_finds_them(prefix: str) -> None:
+    assert {"/sbin/mount.scoutfs", "/sbin/umount.fuse.scoutfs", "system", "services"} <= {*installed_paths(prefix)}
+
+
+@pytest.mark.long
+def test_a_bundled_python_runs_elsewhere_without_the_original(tmp_path: Path) -> None:
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "built"], check=True, timeout=120)
+    subprocess.run([SCRIPTS / "bundle-python", tmp_path / "built"], check=True, timeout=240)
+    bundle = (tmp_path / "built").rename(tmp_path / "moved")
+    program = (
+        "import ctypes, hashlib, sqlite3, ssl, sys, uuid, xml.parsers.expat\n"
+        "print(sys.prefix, sys.base_prefix, *sys.path, *open('/proc/self/maps').read().split())"
+    )
+    used = subprocess.check_output([bundle / "bin/python", "-I", "-c", program], text=True, timeout=60).split()
+    assert used[:2] == [str(bundle)] * 2
+    # The libraries in /usr are the distribution's.
+    original = sysconfig.get_path("stdlib") if sys.base_prefix == "/usr" else sys.base_prefix
+    assert [path for path in used if path.startswith(os.path.realpath(original))] == []

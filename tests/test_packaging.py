@@ -1,11 +1,11 @@
-"""The wheel that a host without a compiler builds: its files, and what it can do."""
+"""The sdist, and what a host without a compiler gets from it.  `test_pip_installation.py` has the full build."""
 
 import os
 import re
 import shutil
 import subprocess
 import sys
-import tomllib
+import tarfile
 import zipfile
 from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
@@ -14,24 +14,32 @@ import pytest
 
 from scoutfs.mount.commands.requirements import compiled_modules
 from tests import kernel_images
+from tests.sdist import ROOT, build_sdist
 
 pytestmark = pytest.mark.long
 
-ROOT = Path(__file__).parents[1]
+
+@pytest.fixture(scope="module")
+def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return the folder with the contents of the sdist."""
+    top = tmp_path_factory.mktemp("sdist")
+    with tarfile.open(build_sdist(top)) as archive:
+        archive.extractall(top / "unpacked")
+    return next((top / "unpacked").iterdir())
+
+
+def pip(*words: str | Path, **settings: str) -> subprocess.CompletedProcess[str]:
+    """Run a command of pip that builds our package, without the index."""
+    command = [sys.executable, "-m", "pip", *words, "--no-index", "--no-deps", "--no-build-isolation"]
+    return subprocess.run(command, env=os.environ | settings, capture_output=True, text=True, timeout=200)
 
 
 @pytest.fixture(scope="module")
-def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return the folder with the contents of a wheel that was built from a copy of the sources."""
+def installed(source: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return the folder with the contents of the wheel that `scripts/install-tools` builds."""
     top = tmp_path_factory.mktemp("wheel")
-    source = top / "source"
-    ignored = shutil.ignore_patterns("__pycache__", "*.c", "*.so")
-    for name in ("format", "scoutfs", "mount"):
-        shutil.copytree(ROOT / name, source / name, symlinks=True, ignore=ignored)
-    for name in ("pyproject.toml", "README.md", "LICENSE"):
-        shutil.copy(ROOT / name, source)
-    build = [sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "--no-build-isolation", "-w", top, source]
-    subprocess.run(build, check=True, timeout=120, env={**os.environ, "CC": "false"})
+    done = pip("wheel", "-w", top, source, CC="false", SCOUTFS_TOOLS_ONLY="1")
+    assert done.returncode == 0, done.stderr
     with zipfile.ZipFile(next(top.glob("*.whl"))) as archive:
         archive.extractall(top / "installed")
     assert not list((top / "installed").rglob("*.so"))
@@ -57,10 +65,45 @@ def test_a_wheel_has_every_module_and_its_types(installed: Path) -> None:
     assert [name for name in (*modules, *others) if not (installed / "scoutfs" / name).exists()] == []
 
 
-def test_a_mount_requires_the_modules_that_a_build_compiles() -> None:
-    built = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["ext-modules"]
-    assert dict(compiled_modules()).keys() == {module["name"] for module in built}
-    assert all(module["optional"] for module in built)
+def test_the_sdist_has_what_a_distribution_needs(source: Path) -> None:
+    folders = ("docs/man", "scripts/systemd", "scripts/packages", "scripts/packages/debian")
+    needed = [path.relative_to(ROOT) for folder in folders for path in (ROOT / folder).iterdir()]
+    needed += map(Path, ("Makefile", "CHANGELOG.md", "LICENSE", "scripts/constraints.txt"))
+    assert [path for path in needed if not (source / path).exists()] == []
+    assert all(os.access(source / "scripts" / name, os.X_OK) for name in ("install", "completion", "bundle-python"))
+
+
+@pytest.mark.parametrize(
+    ("settings", "missing", "packages"),
+    [
+        ({"CC": "/nonexistent/cc"}, "a C compiler (/nonexistent/cc)", "gcc libc6-dev libaio-dev"),
+        ({"CPPFLAGS": "-nostdinc"}, "libaio.h", "linux-libc-dev libaio-dev"),
+        ({"PKG_CONFIG_LIBDIR": "/nonexistent", "PKG_CONFIG_PATH": ""}, "the headers of libfuse3", "libfuse3-dev"),
+    ],
+    ids=["compiler", "headers", "libfuse"],
+)
+def test_pip_names_what_is_missing_before_it_builds_anything(
+    source: Path, settings: dict[str, str], missing: str, packages: str
+) -> None:
+    done = pip("install", "--dry-run", source, **settings)
+    assert done.returncode == 1
+    assert f" {missing}.\n" in done.stderr
+    assert re.search(rf"apt install .*{packages}\n", done.stderr)
+    assert "python scripts/install-tools" in done.stderr
+
+
+def test_the_extras_of_the_previous_release_can_still_be_named(source: Path) -> None:
+    done = pip("install", "--dry-run", f"{source}[watch,progress,metrics,keys,s3,completion]")
+    assert done.returncode == 0, done.stderr
+
+
+def test_install_tools_asks_pip_for_everything_but_pyfuse3(source: Path, tmp_path: Path) -> None:
+    (tmp_path / "pip.py").write_text("import os, sys; print(os.environ['SCOUTFS_TOOLS_ONLY'], *sys.argv[1:])")
+    command = [sys.executable, source / "scripts/install-tools"]
+    libraries, package = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=60).splitlines()
+    assert "crc32c" in libraries
+    assert "pyfuse3" not in libraries
+    assert package == f"1 install --no-deps {source}"
 
 
 def test_no_compiled_module_lists_exceptions_without_parentheses() -> None:
@@ -127,7 +170,7 @@ REFUSAL = "mount.scoutfs: this installation cannot mount: "
 
 def test_a_mount_without_compiled_modules_refuses_in_one_line(installed: Path, tmp_path: Path) -> None:
     done = run_in(installed, tmp_path, MOUNT)
-    remedy = "install the ScoutFS package, or run `make install` or `make setup` in the source tree"
+    remedy = "install ScoutFS again with pip or from its package; in a checkout, run `make setup`"
     name, _ = next(compiled_modules())
     assert (done.returncode, done.stderr) == (2, f"{REFUSAL}{name} is not compiled: {remedy}\n")
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import scoutfs
 from scoutfs.errors import ScoutfsError
 
-_BUILD = "install the ScoutFS package, or run `make install` or `make setup` in the source tree"
+_BUILD = "install ScoutFS again with pip or from its package; in a checkout, run `make setup`"
 
 
 class CannotMount(ScoutfsError):

@@ -17,6 +17,7 @@ Release:        1%{?dist}
 Summary:        Clustered shared-block-device filesystem in user space
 License:        GPL-2.0-only
 BuildRequires:  %{?python_package:%{python_package}-devel} gcc pkgconf fuse3-devel libaio-devel systemd-rpm-macros
+%{!?python_package:BuildRequires: patchelf}
 Requires:       %{?python_package} fuse3 fuse3-libs libaio util-linux
 Suggests:       fence-agents-all
 
@@ -34,8 +35,6 @@ The Python libraries that it contains have their own licenses, which
 PYTHON=%{python} PREFIX=%{_prefix} DESTDIR=%{buildroot} scripts/install
 
 %pre
-%(cat scripts/packages/interpreter)
-require_python "%{python}"
 %(sed 1d scripts/packages/debian/scoutfs.prerm)
 %(cat scripts/packages/services)
 stop_services

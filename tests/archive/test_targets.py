@@ -6,16 +6,13 @@ import os
 import socket
 import ssl
 import subprocess
-import sys
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
-from scoutfs.archive.files.volume import open_target
 from scoutfs.archive.targets import retries, s3, s3_client, targets
 from scoutfs.archive.targets.targets import MARKER, DirectoryTarget, ObjectExists, TargetError
 from tests.mounted.archive.servers import credentials
@@ -234,12 +231,3 @@ def test_a_response_is_accepted_only_for_the_requested_range(bucket: Bucket):
     ):
         with pytest.raises(TargetError, match="check the server and the network"):
             get(*reply)
-
-
-def test_the_advice_for_missing_boto3_names_our_python(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setitem(sys.modules, "boto3", None)
-    for name in ("s3", "s3_client"):
-        monkeypatch.delitem(sys.modules, f"scoutfs.archive.targets.{name}")
-    with pytest.raises(TargetError) as refusal:
-        open_target(SimpleNamespace(target="s3://bucket"))
-    assert f"{sys.executable} -m pip install boto3" in str(refusal.value)

@@ -14,6 +14,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
+from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
 from scoutfs import cli
 from scoutfs.errors import ScoutfsError
@@ -25,9 +26,6 @@ from tests.mounted.archive.site import Site
 from tests.mounted.cluster import Cluster, Mount, Volume, wait_until
 from tests.mounted.hosts import Hosts
 
-text_string_to_metric_families = pytest.importorskip(
-    "prometheus_client.openmetrics.parser"
-).text_string_to_metric_families
 PATIENT = ("-t", "60")
 """Timeout for a busy machine."""
 OPENMETRICS = {"Accept": "application/openmetrics-text; version=1.0.0"}

@@ -30,8 +30,8 @@ from tests.release.records import (
 
 DOCUMENT, RECORDS, LOGS = "docs/conformance.md", "tests/release/results.json", "build/release-checks"
 PRODUCT = re.compile(
-    r"(format|scoutfs|mount)/|pyproject\.toml"
-    r"|scripts/(compile|completion|constraints|functions|install|list-bundled|setup|systemd/|packages/(?!test))"
+    r"(format|scoutfs|mount)/|pyproject\.toml|setup\.py"
+    r"|scripts/(bundle|compile|completion|constraints|functions|install|list-bundled|setup|systemd/|packages/(?!test))"
 )
 """Pattern of the paths that determine what users install."""
 

@@ -4,15 +4,11 @@ import json
 import re
 import shutil
 import subprocess
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
-
-pytest.importorskip("prometheus_client")
-
-from dataclasses import replace
-
 from prometheus_client import generate_latest
 from prometheus_client.openmetrics import exposition
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
@@ -268,12 +264,6 @@ def test_a_file_for_node_exporter(no_mounts: None, tmp_path: Path, capsys: pytes
     assert capsys.readouterr().out == path.read_text()
     assert cli.main(["metrics", "--output", str(tmp_path / "no" / "x.prom")]) == 1
     assert capsys.readouterr().err.endswith("no/x.prom: No such file or directory\n")
-
-
-def test_without_the_library(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    monkeypatch.setitem(__import__("sys").modules, "prometheus_client", None)
-    assert cli.main(["metrics"]) == 1
-    assert "-m pip install prometheus_client" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("address", ["9791", ":9791", "127.0.0.1:", "127.0.0.1:99999", "127.0.0.1:x"])

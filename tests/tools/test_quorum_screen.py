@@ -7,7 +7,7 @@ from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
 
-import pytest
+from rich import console
 
 from scoutfs.format.quorum import Event, QuorumBlock, SlotAddress
 from scoutfs.format.superblock import SuperBlock
@@ -181,7 +181,6 @@ slot  node to fence     address   reason                for  state
 
 
 def test_a_small_terminal_shows_problems_slots_and_the_leader() -> None:
-    console = pytest.importorskip("rich.console")
     waiting = "waiting for a server for 3.0 s: no quorum slot has a leader"
     views = tuple(replace(view, notes=(waiting,)) for view in latest(recorded_views()[:1]))
     snapshot = LiveCluster("/mnt", NOW, volume(), views, ("/mnt/b: no response for 1.0 s",))
@@ -234,7 +233,6 @@ def test_control_characters_are_replaced() -> None:
 
 
 def test_colours() -> None:
-    console = pytest.importorskip("rich.console")
     hostile = leader(path="[red]/mnt[/red] \x1b[31m", notes=("[bold]x",))
     snapshot = LiveCluster("/dev/m0", NOW, volume(), (hostile,), ("broken",))
     output = io.StringIO()

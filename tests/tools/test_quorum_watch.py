@@ -336,7 +336,6 @@ def change_term(mount: Path, old: int, new: int) -> None:
 
 @pytest.mark.long
 def test_live_in_a_terminal(mount: Path, start: type[Terminal]) -> None:
-    pytest.importorskip("rich")
     terminal = start(str(mount))
     terminal.await_text("c9e76d255f984b63")
     assert "\x1b[?1049h" in terminal.text, "the alternate screen is used"
@@ -359,7 +358,6 @@ def test_the_key_q_ends_the_display(mount: Path, start: type[Terminal]) -> None:
 @pytest.mark.long
 def test_sigterm_restores_the_terminal(mount: Path, start: type[Terminal]) -> None:
     """timeout(1) sends SIGTERM."""
-    pytest.importorskip("rich")
     terminal = start(str(mount))
     terminal.await_text("c9e76d255f984b63")
     assert terminal.interrupt(signal.SIGTERM) == (128 + signal.SIGTERM, b"")

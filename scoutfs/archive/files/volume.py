@@ -9,13 +9,11 @@ taken over.
 
 import errno
 import fcntl
-import importlib
 import json
 import logging
 import os
 import secrets
 import struct
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -30,6 +28,7 @@ from scoutfs.archive.files.marks import PREFIX
 from scoutfs.archive.files.policy import XATTR, Policy
 from scoutfs.archive.files.quotas import QuotaLimits, current_limits
 from scoutfs.archive.targets.targets import DirectoryTarget, Target, TargetError, UploadLog, no_upload_log
+lazy from scoutfs.archive.targets.s3 import S3Target
 
 GONE = errno.ENOENT, errno.ESTALE
 """Errno values which mean that a file was deleted or changed concurrently."""
@@ -297,10 +296,4 @@ def open_target(policy: Policy, upload_log: UploadLog = no_upload_log) -> Target
         return DirectoryTarget(policy.target, policy.archive)
     if not policy.target.startswith("s3://"):
         raise ScoutfsError(f"the target '{policy.target}' is neither s3://BUCKET/PREFIX nor an absolute path")
-    try:
-        from scoutfs.archive.targets.s3 import S3Target
-    except ImportError as error:
-        importlib.invalidate_caches()  # so that a running service finds it later
-        text = f"S3 needs boto3, which this installation lacks: run {sys.executable} -m pip install boto3"
-        raise TargetError(text, errno.ENOPKG) from error
     return S3Target(policy.target, policy.archive, policy.endpoint_url, upload_log)

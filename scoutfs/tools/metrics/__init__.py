@@ -9,6 +9,8 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
 
+lazy import prometheus_client as client
+
 from scoutfs.errors import ScoutfsError
 from scoutfs.tools.arguments import BadValue
 from scoutfs.tools.host_names import resolve, split_port
@@ -90,11 +92,6 @@ class _Server6(_Server):
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command and return its exit status.  Raises ScoutfsError."""
     args = _parser().parse(argv)
-    try:
-        import prometheus_client as client
-    except ImportError:
-        text = f"prometheus_client is not installed: run `{sys.executable} -m pip install prometheus_client`"
-        raise ScoutfsError(text, errno.ENOPKG) from None
     collector = Collector(args.directory, args.timeout)
     if args.listen is not None:
         return _serve(args.listen, collector)
@@ -109,12 +106,10 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _serve(place: tuple[str, int], collector: Collector) -> int:
-    from prometheus_client import make_wsgi_app
-
     address, port = place
     kind = _Server6 if ":" in address else _Server
     try:
-        server = make_server(address, port, make_wsgi_app(collector), kind, _Handler)
+        server = make_server(address, port, client.make_wsgi_app(collector), kind, _Handler)
     except OSError as error:
         raise ScoutfsError(f"cannot listen on {address} port {port}: {error.strerror}", error.errno or 0) from error
     with server:

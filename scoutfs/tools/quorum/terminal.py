@@ -1,4 +1,4 @@
-"""The displays of `scoutfs quorum watch`: full-screen if `rich` is installed, plain text, or JSON."""
+"""The displays of `scoutfs quorum watch`: full-screen, plain text, or JSON."""
 
 import os
 import select
@@ -10,16 +10,17 @@ import tty
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from types import MappingProxyType
-from typing import TYPE_CHECKING
+
+lazy import rich.console
+lazy import rich.live
+lazy import rich.table
+lazy import rich.text
 
 from scoutfs.tools.json_output import json_line
 from scoutfs.tools.quorum.as_json import snapshot_fields
 from scoutfs.tools.quorum.live import LiveCluster
 from scoutfs.tools.quorum.report import Table
 from scoutfs.tools.quorum.screen import parts, plain_text, title
-
-if TYPE_CHECKING:
-    import rich.console
 
 Show = Callable[[LiveCluster], None]
 
@@ -35,7 +36,6 @@ _STYLES: Mapping[str, str] = MappingProxyType(
         "Problem": "red",
     }
 )
-_CLEAR = "\x1b[H\x1b[2J"
 _KEYS_MAX = 100
 _SIGNALLED = 128
 """The number that is added to a signal number to form an exit status, as shells do."""
@@ -48,11 +48,11 @@ def json_lines() -> Iterator[Show]:
 
 
 @contextmanager
-def plain(*, clear: bool = False) -> Iterator[Show]:
-    """Print each snapshot as plain text, clearing the terminal first if `clear` is set."""
+def plain() -> Iterator[Show]:
+    """Print each snapshot as plain text."""
 
     def show(snapshot: LiveCluster) -> None:
-        sys.stdout.write((_CLEAR if clear else "") + plain_text(snapshot))
+        sys.stdout.write(plain_text(snapshot))
         sys.stdout.flush()
 
     yield show
@@ -60,13 +60,7 @@ def plain(*, clear: bool = False) -> Iterator[Show]:
 
 @contextmanager
 def full_screen() -> Iterator[Show]:
-    """Show snapshots on the terminal's alternate screen.  Without `rich`, clear the screen and print plain text."""
-    try:
-        import rich.live
-    except ImportError:
-        with plain(clear=True) as show:
-            yield show
-        return
+    """Show snapshots on the terminal's alternate screen."""
     with rich.live.Live(screen=True, auto_refresh=False) as live:
         yield lambda snapshot: live.update(rich_text(snapshot), refresh=True)
 
@@ -131,10 +125,6 @@ def _exit_on_sigterm() -> Iterator[None]:
 
 def rich_text(snapshot: LiveCluster) -> rich.console.Group:
     """Render a snapshot like `plain_text`, but in color for a `rich` console."""
-    import rich.console
-    import rich.table
-    import rich.text
-
     shown_parts: list[rich.console.RenderableType] = [rich.text.Text(f"{title(snapshot)}  (q ends)", style="bold")]
     for table in parts(snapshot):
         shown_parts.append(rich.text.Text())

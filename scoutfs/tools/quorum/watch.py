@@ -26,8 +26,7 @@ of the volume on this host, and what the members have recorded on the device, if
 The command changes nothing.  Press q or Ctrl-C to quit.
 """
 _EPILOG = """\
-Colors need the Python package rich.  They are off with --no-color, with NO_COLOR in the environment, and if standard
-output is not a terminal.
+Colors are off with --no-color, with NO_COLOR in the environment, and if standard output is not a terminal.
 
 examples:
   scoutfs quorum watch /mnt/scoutfs

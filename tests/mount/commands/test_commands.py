@@ -164,7 +164,7 @@ def test_unmounting_a_busy_directory_fails(monkeypatch: pytest.MonkeyPatch):
     [
         (
             "raise ModuleNotFoundError('No module', name='pyfuse3')",
-            "pyfuse3 is not installed: install the ScoutFS package",
+            "pyfuse3 is not installed: install ScoutFS again",
         ),
         ("raise ImportError('libfuse3.so.4: not found')", "libfuse3.so.4: not found: install libfuse3"),
     ],
