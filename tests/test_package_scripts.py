@@ -193,16 +193,16 @@ def installed_paths(prefix: str) -> list[str]:
         if is_for_system; then echo system; fi
         if has_services; then echo services; fi
     """
-    environment = {"PATH": os.defpath, "PREFIX": prefix, "HOME": "/home/me"}
+    environment = {"PATH": os.defpath, "PREFIX": prefix, "HOME": "/users/me"}
     command = ["bash", "-euc", script]
     return subprocess.check_output(command, cwd=SCRIPTS.parent, env=environment, text=True, timeout=60).splitlines()
 
 
-@pytest.mark.parametrize("prefix", ["/home/me/own", "/home/me/own/", "~/own"])
+@pytest.mark.parametrize("prefix", ["/users/me/own", "/users/me/own/", "~/own"])
 def test_a_chosen_prefix_gets_everything_and_the_system_nothing(prefix: str) -> None:
     paths = installed_paths(prefix)
-    assert "/home/me/own/sbin/mount.fuseblk.scoutfs" in paths
-    assert [path for path in paths if not path.startswith("/home/me/own/")] == []
+    assert "/users/me/own/sbin/mount.fuseblk.scoutfs" in paths
+    assert [path for path in paths if not path.startswith("/users/me/own/")] == []
 
 
 @pytest.mark.parametrize("prefix", ["", "/usr/local/"])

@@ -17,7 +17,7 @@ from scoutfs.format.checksum import Buffer
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.mount.control import tree as control
 from scoutfs.mount.control.filesystem import ControlFilesystem
-from scoutfs.mount.control.relay import REPLY_MAX, Relay
+from scoutfs.mount.control.relay import REPLY_MAX, ControlRelay
 from scoutfs.mount.fuse.protocol import Entry, OpenReply, Request, node_of
 from scoutfs.mount.fuse.spool import Spooled
 
@@ -36,7 +36,7 @@ _LISTED = struct.Struct("=Q136xI4x")
 class OpenControlFile:
     """A file that is open in pyfuse3, with the handle `fh`, for the user `uid`."""
 
-    def __init__(self, relay: Relay, ino: int, fh: int, uid: int) -> None:
+    def __init__(self, relay: ControlRelay, ino: int, fh: int, uid: int) -> None:
         self._relay = relay
         self.ino = ino
         self.fh = fh
@@ -82,7 +82,7 @@ class ControlHandlers:
         probed: Callable[[Request], Awaitable[Entry | None]],
         failed: Callable[[str, Exception], int],
     ) -> None:
-        self.relay = Relay()
+        self.relay = ControlRelay()
         self.filesystem = ControlFilesystem(tree, owner, changed_at, failed, self.relay.collect)
         self._tree = tree
         self._probed = probed

@@ -32,7 +32,7 @@ _IN_HEADER = struct.Struct("=IIQQ16x")
 _OUT_HEADER = struct.Struct("=IiQ")
 
 
-class Relay:
+class ControlRelay:
     """The kernel's end of the connection.  pyfuse3 has only one in a process, so only one `run` may be in progress."""
 
     def __init__(self) -> None:

@@ -16,7 +16,7 @@ import trio
 
 from scoutfs.host import linux
 from scoutfs.mount.control.handlers import ControlHandlers
-from scoutfs.mount.control.relay import Relay
+from scoutfs.mount.control.relay import ControlRelay
 from scoutfs.mount.session.dispatch import Operations
 
 LOOKUP, FORGET, GETATTR, SETATTR, READLINK, SYMLINK, MKNOD, MKDIR, UNLINK, RMDIR = 1, 2, 3, 4, 5, 6, 8, 9, 10, 11
@@ -94,7 +94,7 @@ async def _ask_alone(handlers: ControlHandlers, *request: Any) -> bytes:
     """Run pyfuse3 for just one request, because a process has only one, and a test may have several nodes."""
     async with trio.open_nursery() as nursery:
         await nursery.start(handlers.relay.run, handlers.filesystem)
-        reply = await outcome.acapture(Relay.ask, handlers.relay, *request)
+        reply = await outcome.acapture(ControlRelay.ask, handlers.relay, *request)
         nursery.cancel_scope.cancel()
     return reply.unwrap()
 
