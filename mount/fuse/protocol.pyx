@@ -4,6 +4,7 @@
 cimport cython
 from libc.stdint cimport INT64_MAX, UINT64_MAX
 from libc.string cimport memcpy
+from posix.stat cimport S_ISREG
 from posix.unistd cimport write
 
 from scoutfs.files.inode_item cimport InodeItem
@@ -11,7 +12,11 @@ from scoutfs.files.inode_item cimport InodeItem
 import errno
 import os
 
+from scoutfs.files.inode import unwritten_blocks
+from scoutfs.format.inode import FIRST_READDIR_POS
+
 cdef object NANOSECONDS = 1_000_000_000
+cdef uint64_t NOTHING_UNWRITTEN = FIRST_READDIR_POS
 
 
 cpdef uint64_t node_of(uint64_t ino) noexcept:
@@ -109,6 +114,8 @@ cpdef Entry attributes_of(found, double timeout):
     cdef uint64_t limit = INT64_MAX, blocks = min(inode.online_blocks, limit) + min(inode.offline_blocks, limit)
     if inode.size > limit or blocks > limit // 8:
         raise OSError(errno.EOVERFLOW, os.strerror(errno.EOVERFLOW))
+    if inode.next_readdir_pos != NOTHING_UNWRITTEN and S_ISREG(inode.mode):
+        blocks = min(blocks + min(unwritten_blocks(inode), limit), limit // 8)
     entry.entry_timeout = entry.attr_timeout = timeout
     attr.ino, attr.mode, attr.nlink, attr.uid, attr.gid = inode.ino, inode.mode, inode.nlink, inode.uid, inode.gid
     attr.size, attr.blocks = inode.posix_size, blocks * 8

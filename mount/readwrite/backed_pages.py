@@ -9,6 +9,7 @@ gets pages only while all of its data is online.
 Ending a loan drops its pages and frees the blocks that are still unwritten.  A loan ends when the last O_RDWR handle is
 closed, when its user has too many loans, when the node runs out of space or quota, or when the node loses the write
 lock.  Other nodes therefore never see a loan, and only this node's fallocate(2) calls must be distinguished from loans.
+The blocks that a failed fallocate(2) has taken may back pages too, so it gives them back as loans.
 
 Most such files are never mapped, and a read must not tie up space for long.  So a file's loans are few and short-lived
 until /proc shows that one of its readers has a writable mapping.  The loans of a mapped file do not expire, because its
@@ -18,8 +19,8 @@ pages may be pinned for direct I/O.  See spec 05 §10.8.
 import logging
 import signal
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from os import SEEK_HOLE, kill
@@ -57,6 +58,8 @@ ENDED_AT_ONCE = FREED_MAX - 1
 """Maximum number of loans that are ended with one invalidation and one operation."""
 JOINED_MAX = LENT_MIN // 4
 """Size, in blocks, up to which adjacent loans are merged.  Every user may borrow this much, which exceeds readahead."""
+GIVE_BACK_PATIENCE = 2.0
+"""Seconds for which a failed fallocate(2) delays its reply until its blocks are free.  It may have been interrupted."""
 SPINS = 3
 """Number of times that one system call may be refused the same page before its thread is considered to be spinning."""
 
@@ -147,8 +150,8 @@ class BackedPages:
         self._log = log
         self._files: dict[int, _Loans] = {}
         """Block loans by inode number, ordered from the least to the most recent borrower."""
-        self._kept: list[tuple[int, range]] = []
-        """(inode number, blocks) of each fallocate(2) in flight."""
+        self._kept: list[tuple[int, range, list[range]]] = []
+        """Inode number, blocks, and the blocks taken so far, of each fallocate(2) in flight."""
         self._refusals: dict[int, tuple[tuple[bytes, int, int], int]] = {}
         """{thread ID: ((system call, inode, offset), count)} for the READ last refused to each prefaulting thread.
 
@@ -271,18 +274,46 @@ class BackedPages:
         except trio.WouldBlock, ScoutfsError:
             return False
 
-    @contextmanager
-    def keeping(self, ino: int, start: int, end: int) -> Iterator[None]:
-        """Return a context for a fallocate(2), which makes existing and new block loans in its byte range permanent."""
-        kept = (ino, _blocks(start, end))
+    @asynccontextmanager
+    async def keeping(self, ino: int, start: int, end: int) -> AsyncIterator[list[range]]:
+        """Return a context for a fallocate(2), which makes existing and new block loans in its byte range permanent.
+
+        It yields the list of these loans, to which the caller adds the blocks that it allocates.  After an exception,
+        all of them are freed, unless they have been written.
+        """
+        taken = list[range]()
+        kept = ino, _blocks(start, end), taken
         self._kept.append(kept)
         try:
-            if ino in self._files:
-                for blocks in self._files[ino].take_all():
-                    self._add(ino, blocks)
-            yield
-        finally:
-            self._kept.remove(kept)
+            try:
+                if ino in self._files:
+                    for blocks in self._files[ino].take_all():
+                        self._add(ino, blocks)
+                yield taken
+            finally:
+                self._kept = [other for other in self._kept if other is not kept]
+        except Exception, trio.Cancelled:
+            if taken:
+                await self._give_back(ino, taken)
+            raise
+
+    async def _give_back(self, ino: int, taken: list[range]) -> None:
+        """Turn blocks into loans and end those, in a task that goes on if the lock or a page is slow to come."""
+        ended = trio.Event()
+
+        async def end_all() -> None:
+            with suppress(ScoutfsError):
+                await self.end(ino)
+            self.closing(ino)
+            self._cache.forget(ino, 1)
+            ended.set()
+
+        for blocks in taken:
+            self._add(ino, blocks)
+        self._cache.remember(ino)
+        self._cache.pages.defer(end_all)
+        with trio.move_on_after(GIVE_BACK_PATIENCE, shield=True):
+            await ended.wait()
 
     def closing(self, ino: int) -> None:
         """End the loans of a file in the background, unless another handle still allows writable mappings."""
@@ -371,7 +402,11 @@ class BackedPages:
     def _add(self, ino: int, blocks: range) -> None:
         """Record a loan, except for the parts that a fallocate(2) in flight makes permanent."""
         loans = self._files.setdefault(ino, _Loans())
-        kept = [(kept_blocks.start, kept_blocks.stop) for kept_ino, kept_blocks in self._kept if kept_ino == ino]
+        kept = []
+        for kept_ino, kept_blocks, taken in self._kept:
+            if kept_ino == ino and _overlap(blocks, kept_blocks):
+                kept.append((kept_blocks.start, kept_blocks.stop))
+                taken.append(range(max(blocks.start, kept_blocks.start), min(blocks.stop, kept_blocks.stop)))
         for start, length in outside(blocks.start, blocks.stop, kept):
             loans.add(range(start, start + length))
 
@@ -410,7 +445,7 @@ class BackedPages:
             byte_ranges = [(loan.start * BLOCK_SIZE, loan.stop * BLOCK_SIZE) for loan in ending]
             if not await pages.write_back(ino, *byte_ranges):
                 return
-        await self._free(partial(self._upkeep, free, ino))
+        await self._free(ino, partial(self._upkeep, free, ino))
         if not loans.is_renewed:
             loans.ending = ()
 
@@ -419,14 +454,16 @@ class BackedPages:
         taken = list(self._files.get(ino, _Loans()).take_all())
         with suppress(ScoutfsError):
             for at in range(0, len(taken), ENDED_AT_ONCE):
-                await self._free(partial(run, free_unwritten, ino, taken[at : at + ENDED_AT_ONCE]))
+                await self._free(ino, partial(run, free_unwritten, ino, taken[at : at + ENDED_AT_ONCE]))
 
-    async def _free(self, step: Callable[[], Awaitable[int]]) -> None:
+    async def _free(self, ino: int, step: Callable[[], Awaitable[int]]) -> None:
         """Repeat `step`, which returns the number of extents that it freed, until nothing is left to free."""
         count = FREED_MAX
         while count == FREED_MAX:
             count = await step()
             self.returns += count
+            if count:
+                self._cache.changed(ino)  # `st_blocks` has counted them
             await trio.lowlevel.checkpoint()
 
 

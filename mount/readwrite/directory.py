@@ -13,7 +13,8 @@ import trio
 from scoutfs.client.volume.item_cache import RootsNeeded
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.errors import ScoutfsError
-from scoutfs.files.inode_item import InodeItem, read_inode_item
+from scoutfs.files.data.unwritten import read_recounted_inode
+from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import Items
 from scoutfs.files.store import inode_request
 from scoutfs.format.payloads import LockMode
@@ -169,7 +170,7 @@ def _read_all(items: Items, inos: list[int], fmt_vers: int) -> dict[int, InodeIt
     found: dict[int, InodeItem | ScoutfsError] = {}
     for ino in inos:
         try:
-            if (inode := read_inode_item(items, ino, fmt_vers)) is not None:
+            if (inode := read_recounted_inode(items, ino, fmt_vers)) is not None:
                 found[ino] = inode
         except RootsNeeded, StaleBlockError:
             raise  # this is not corruption: the read will be retried with newer roots

@@ -6,7 +6,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Awaitable, Callable
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from functools import partial
 from stat import S_IFDIR, S_IFREG, S_ISDIR
 from typing import TypeVar
@@ -63,6 +63,7 @@ from scoutfs.mount.kernel_cache.bulk_write_back import WriteBackHandle
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.kernel_cache.kernel_size import Need
 from scoutfs.mount.kernel_cache.own_calls import Purpose
+from scoutfs.mount.readwrite.allocating import Allocating
 from scoutfs.mount.readwrite.directory import OpenDirectory
 from scoutfs.mount.readwrite.lookup import FileLookup, entry_ino, read_lock
 from scoutfs.mount.readwrite.loss_reports import before_link, before_rename
@@ -497,10 +498,15 @@ class ReadWriteFiles(FileLookup):
         return await self.inode(ino)
 
     async def fallocate(self, ino: int, mode: int, offset: int, length: int, request: Request) -> None:
-        with nullcontext() if mode & _PUNCH_HOLE else self.runner.backed.keeping(ino, offset, offset + length):
-            await self._fallocate(ino, mode, offset, length, request)
+        if mode & _PUNCH_HOLE:
+            await self._fallocate(ino, mode, offset, length, request, [])
+            return
+        async with self.runner.backed.keeping(ino, offset, offset + length) as taken:
+            await self._fallocate(ino, mode, offset, length, request, taken)
 
-    async def _fallocate(self, ino: int, mode: int, offset: int, length: int, request: Request) -> None:
+    async def _fallocate(
+        self, ino: int, mode: int, offset: int, length: int, request: Request, taken: list[range]
+    ) -> None:
         keep_size = mode & _KEEP_SIZE != 0
         kind = mode & ~_KEEP_SIZE
         end = offset + length
@@ -514,7 +520,7 @@ class ReadWriteFiles(FileLookup):
             while not is_done:
                 # Allocate first: a call that fails for lack of space or quota must not have destroyed data.
                 if kind != _PUNCH_HOLE:
-                    step = partial(self.runner.preallocate, ino, offset, length, changer(request), keep_size=keep_size)
+                    step = Allocating(self.runner, ino, offset, end, changer(request), taken, keep_size=keep_size).run
                     await self._staging.once_staged(Waits.CHANGE_SIZE, KernelLocks(request.pid, inode=True), step, ino)
                 if kind:
                     await Zeroing(self.runner, ino, offset, end, request, keep_blocks=kind == _ZERO_RANGE).run()

@@ -17,6 +17,7 @@ from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.acl import ACL_NAMES
 from scoutfs.files.data.extents import seek_step
+from scoutfs.files.data.unwritten import read_recounted_inode
 from scoutfs.files.errors import DamagedItem, NoAttribute
 from scoutfs.files.inode import AnyInode, decode_inode
 from scoutfs.files.inode_item import InodeItem, read_inode_item
@@ -102,7 +103,7 @@ class FileLookup:
                 generation = client.generation(parent_ino)
                 if ino in self._staging.watched:
                     await self._staging.looked_up(ino, request.pid)
-                inode = await client.ask(read_lock(ino), read_inode_item, ino, client.fmt_vers)
+                inode = await client.ask(read_lock(ino), read_recounted_inode, ino, client.fmt_vers)
             except (NodeEnded, DeviceError):
                 # Failing the lookup of a cached directory would detach the mounts below it.
                 unverified = self._unverified_entry(parent_ino, name, request.pid)
@@ -207,10 +208,10 @@ class FileLookup:
             await self._client.ask(read_lock(parent_ino), entry_ino, parent_ino, name)
             await self.inode(ino)
             raise _stale()
-        inode = await self.inode(ino)
+        inode = await self.inode(ino, True)
         if self._cache.dentries.is_unsafe(ino):
             await self._cache.name_checks.admit(ino, request.pid)
-            inode = await self.inode(ino)
+            inode = await self.inode(ino, True)
         found = self._cache.known(ino)
         if found.opens and not own.is_probe:
             found.pages().add_reader(request.pid, request.uid)
@@ -306,9 +307,10 @@ class FileLookup:
             await self.inode(ino)
         return OpenDirectory(self._lister, ino, request.pid)
 
-    async def inode(self, ino: int) -> InodeItem:
+    async def inode(self, ino: int, for_stat: bool = False) -> InodeItem:
         """Read an inode that the kernel knows.  Raises OSError (ESTALE) if it is gone or may be half deleted."""
-        inode = await self._client.ask(read_lock(ino), read_inode_item, ino, self._client.fmt_vers)
+        read = read_recounted_inode if for_stat else read_inode_item
+        inode = await self._client.ask(read_lock(ino), read, ino, self._client.fmt_vers)
         if inode is not None and not inode.nlink and self._cache.known(ino).may_be_deleted:
             inode = None
         return existing(inode)

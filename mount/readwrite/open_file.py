@@ -99,6 +99,8 @@ class ReadWriteOpenFile:
         if not self.direct_io and access != O_WRONLY:
             found.pages().add_reader(request.pid, request.uid)
         self._is_reader = inode is not None and runner.access_times.opened(inode, flags, is_new)
+        self._is_creator = is_new and not flags & O_APPEND
+        """True if the file is probably complete when this handle is closed.  Any other may be a log."""
         self._has_archive: bool | None = None
         """True if the volume has an archiver; None until a read needs to know."""
         self.wants_recall = False
@@ -125,6 +127,8 @@ class ReadWriteOpenFile:
             self._runner.backed.closing(self.ino)
         if self._is_reader:
             self._runner.access_times.closed(self.ino)
+        if self._is_creator:
+            self._runner.client.transactions.windows.finish(self.ino)
         self._cache.closed(self.ino, self._use, self.flushes)
 
     async def read(self, offset: int, size: int, *, pages: bool = False, pid: int = 0, uid: int = 0) -> Buffer:

@@ -9,7 +9,6 @@ from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import Caller
 from scoutfs.files.data.allocation import Preallocation
 from scoutfs.files.data.truncate import finish_truncate, set_size
-from scoutfs.files.data.writing import preallocate
 from scoutfs.files.errors import TruncatePending
 from scoutfs.files.inode import SIZE_MAX
 from scoutfs.files.inode_item import InodeItem
@@ -147,25 +146,6 @@ class OperationRunner:
             self.cache.changed(ino)
             raise
 
-    async def preallocate(self, ino: int, offset: int, length: int, caller: Caller, *, keep_size: bool) -> None:
-        """Allocate blocks for a byte range, as fallocate(2) does, and announce the size unless `keep_size`."""
-        begin = offset
-        end = offset + length
-        found = self.cache.known(ino)
-        try:
-            while offset < end:
-                if offset > begin:
-                    await next_turn()
-                size, offset = await self.run(_preallocate, ino, offset, end - offset, caller, keep_size)
-                found.size_state().seen(size)
-                self.cache.written(ino)
-            if not keep_size:  # even if an earlier call extended the file, since its size may not be announced yet
-                await self.cache.growth.announce({ino: found})
-        except BaseException:
-            # The kernel keeps the old size after a failure, but the file may have grown.
-            self.cache.changed(ino)
-            raise
-
     @staticmethod
     async def _finish_truncate(through: Executor, ino: int) -> None:
         while not await through.run(finish_truncate, ino):
@@ -177,11 +157,3 @@ def _resize(batch: WriteBatch, ino: int, size: int, caller: Caller) -> int:
     old_size = batch.open(ino).size
     set_size(batch, ino, size, caller)
     return old_size
-
-
-def _preallocate(
-    batch: WriteBatch, ino: int, offset: int, length: int, caller: Caller, keep_size: bool
-) -> tuple[int, int]:
-    """Preallocate as much as fits into one operation; return the new file size and the offset to continue at."""
-    offset = preallocate(batch, ino, offset, length, caller, keep_size=keep_size)
-    return batch.open(ino).size, offset

@@ -131,6 +131,9 @@ class WriteBatch:
     def allocate(self, count: int) -> tuple[int, int]:
         """Allocate up to `count` contiguous data blocks, and return (first block, number allocated)."""
 
+    def allocate_for(self, ino: int, count: int, ahead: int) -> tuple[int, int]:
+        """Allocate data blocks for a growing file; see `DataSpace.allocate_for`."""
+
     def free(self, blkno: int, count: int) -> None:
         """Free data blocks once the batch is applied."""
 

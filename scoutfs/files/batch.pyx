@@ -293,6 +293,11 @@ cdef class WriteBatch:
         self._allocated += (found,)
         return found
 
+    def allocate_for(self, ino, count, ahead):
+        found = self.space.allocate_for(ino, count, ahead)
+        self._allocated += (found,)
+        return found
+
     def free(self, blkno, count):
         self._afterwards += (partial(self.space.free, blkno, count),)
 

@@ -12,7 +12,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.files.errors import DamagedItem
 from scoutfs.files.items import NUMBER_MAX, Items, damaged, fs_key, key_fields
 from scoutfs.format.block import BlockError, FormatError
-from scoutfs.format.inode import InodeFlag, inode_size
+from scoutfs.format.inode import FIRST_READDIR_POS, InodeFlag, inode_size
 from scoutfs.format.keys import FsType
 
 if TYPE_CHECKING:
@@ -82,8 +82,8 @@ class Inode(NamedTuple):
 
     @property
     def blocks(self) -> int:
-        """`st_blocks`: number of 512-byte units, including offline blocks."""
-        return (self.online_blocks + self.offline_blocks) * (BLOCK_SIZE // 512)
+        """`st_blocks`: number of 512-byte units, including offline and preallocated blocks."""
+        return (self.online_blocks + self.offline_blocks + unwritten_blocks(self)) * (BLOCK_SIZE // 512)
 
     @property
     def device_number(self) -> int:
@@ -98,6 +98,11 @@ class Inode(NamedTuple):
 
 AnyInode = Union[Inode, "InodeItem"]
 """Either an immutable or a mutable inode, for functions that only read it."""
+
+
+def unwritten_blocks(inode: AnyInode) -> int:
+    """Return the stored count of a file's preallocated blocks, which is kept in an unused field (spec 07 §2.11)."""
+    return max(inode.next_readdir_pos - FIRST_READDIR_POS, 0) if inode.is_regular else 0
 
 
 def read_inode(items: Items, ino: int, fmt_vers: int) -> Inode | None:

@@ -166,6 +166,9 @@ class DataSpace(Protocol):
         Raises NoSpace if there are none, CommitNeeded if there will be some after a commit.
         """
 
+    def allocate_for(self, ino: int, count: int, ahead: int) -> tuple[int, int]:
+        """Allocate like `allocate`, so that a file stays contiguous if it grows by `ahead` blocks, including these."""
+
     def give_back(self, blkno: int, count: int) -> None:
         """Undo the allocation of blocks that were just allocated and never used."""
 

@@ -176,11 +176,11 @@ def _clones(a: _Host, b: _Host) -> None:
 
 
 def _preallocation(a: _Host, b: _Host) -> None:
-    """Check that space from fallocate(2) counts toward the size of an image only when it is written."""
+    """Check that space from fallocate(2) counts toward the size of an image, written or not."""
     a.create(_PREALLOCATED, "-o preallocation=falloc -f raw", "1G")
     a.run(f"qemu-io -f raw -c 'write 0 1M' {_PREALLOCATED}")
     used = b.usage(_PREALLOCATED)
-    assert used == _MIB, f"the preallocated image occupies {used} bytes"
+    assert used == 1024 * _MIB, f"the preallocated image occupies {used} bytes"
 
 
 def _container_disk(a: _Host, b: _Host) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 from scoutfs.client.volume.dirty_data import DirtyData
 from scoutfs.client.volume.item_cache import ItemCache
 from scoutfs.client.volume.transaction import NodeTransaction, OwnLog
+from scoutfs.client.volume.windows import Windows
 from scoutfs.files.batch import run_operation
 from scoutfs.files.caller import ROOT
 from scoutfs.files.inode import Inode
@@ -75,7 +76,7 @@ class Mount:
         cluster.commit()
         opened = LogTrees.build(cluster.log_trees(self.rid))
         self.transaction = NodeTransaction(
-            self.server.volume, self.data, self.writer, opened, self.own_log, lambda inode: True
+            self.server.volume, self.data, self.writer, opened, self.own_log, lambda inode: True, Windows()
         )
         self.cache.transaction_seq = self.transaction.seq
         if self.renews or self.cache.roots is None:

@@ -181,7 +181,10 @@ FILES: dict[bytes, Callable[[World, int], object]] = {
     b"files/sz4096": lambda world, ino: paged(world, ino, 0, 4096),
     b"files/sz4097": lambda world, ino: paged(world, ino, 0, 4097),
     b"files/sz65536": lambda world, ino: paged(world, ino, 0, 65536),
-    b"files/sz1048589": lambda world, ino: paged(world, ino, 0, 1048589),
+    b"files/sz1048589": lambda world, ino: (
+        paged(world, ino, 0, 1048589),
+        world.run(preallocate, ino, 0, 2 << 20, ROOT, keep_size=True),  # the kernel module does this on its own
+    ),
     b"files/maxsize": lambda world, ino: world.run(write, ino, 2251799813685246 * BLOCK, bytes(BLOCK), ROOT),
     b"files/prealloc": lambda world, ino: world.run(preallocate, ino, 0, 1 << 20, ROOT),
     b"files/append": lambda world, ino: append(world, ino, 501, 5390),

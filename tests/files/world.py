@@ -177,6 +177,10 @@ class Space:
         self.used.update(range(start, start + got))
         return start, got
 
+    def allocate_for(self, ino: int, count: int, ahead: int) -> tuple[int, int]:
+        """Allocate without a window; `tests/client/volume/test_windows.py` tests those."""
+        return self.allocate(count)
+
     def give_back(self, blkno: int, count: int) -> None:
         """Free blocks immediately, merged with the extent they were taken from."""
         self.used.difference_update(range(blkno, blkno + count))

@@ -9,6 +9,7 @@ from typing import Any
 import trio
 
 from scoutfs.client.volume.ino_pools import InoPools
+from scoutfs.client.volume.windows import Windows
 from scoutfs.files.batch import run_operation
 from scoutfs.files.data.extent_map import Piece, spans_of
 from scoutfs.files.errors import NoDataSpace
@@ -45,6 +46,7 @@ class MemoryClient:
         self.dirty_data = Data(self.world)
         self.volume = SimpleNamespace(super=SimpleNamespace(total_data_blocks=self.total_data_blocks))
         self.upkeep = SimpleNamespace(run=lambda batch, operation, *arguments: operation(batch, *arguments))
+        self.transactions = SimpleNamespace(windows=Windows())
         self.waiting_for = ""
         self.commits = 0
         self.kept: set[int] = set()

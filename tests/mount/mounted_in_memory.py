@@ -34,6 +34,7 @@ class Mounted:
         root = RootDirectory(self.world.inode(1))
         errors = RequestErrors(self.view.log)
         files = ReadWriteFiles(self.client, self.cache, root, errors.damaged, self.view.log, acl=acl)
+        self.files = files
         tree, statfs, log = ControlTree(control_directory(self.view)), self.client.statfs, self.view.log
         self.operations = Requests(
             lambda fd: Operations(fd, files, tree, statfs, errors, log, root_ctime=root.inode.ctime)

@@ -193,18 +193,17 @@ def test_preallocated_blocks_exist_and_holes_stay_holes(cluster: Cluster, volume
     mount = cluster.mount(volume, 0, *FAST)
     path, copy = mount.directory / "image", mount.directory / "copy"
     run("fallocate", "-l", "1G", path)
-    assert (path.stat().st_size, path.stat().st_blocks) == (1 << 30, 0), "the original does not count them either"
+    assert (path.stat().st_size, path.stat().st_blocks) == (1 << 30, 1 << 21)
     with open(path, "r+b") as file:
         file.seek(512 << 20)
-        file.write(b"x" * 8192)
+        file.write(b"x" * 16384)
     run("fallocate", "-n", "-l", "2G", path)
     assert path.stat().st_size == 1 << 30
-    # reading the holes as zeros would take as long as copying 1 GiB
-    run("cp", "--sparse=auto", path, copy)
+    run("cp", "--sparse=always", path, copy)
     for each in (path, copy):
         fd = os.open(each, os.O_RDONLY)
         assert os.lseek(fd, 0, os.SEEK_DATA) == 512 << 20
-        assert os.lseek(fd, 512 << 20, os.SEEK_HOLE) == (512 << 20) + 8192
+        assert os.lseek(fd, 512 << 20, os.SEEK_HOLE) == (512 << 20) + 16384
         with pytest.raises(OSError, match="No such device or address"):
             os.lseek(fd, 1 << 30, os.SEEK_HOLE)
         os.close(fd)
@@ -214,7 +213,7 @@ def test_preallocated_blocks_exist_and_holes_stay_holes(cluster: Cluster, volume
     mount = remounted(cluster, volume, mount)
     status = os.statvfs(mount.directory)
     assert (status.f_bfree - free) * status.f_frsize > 1900 << 20
-    assert (mount.directory / "copy").stat().st_blocks == 16
+    assert (mount.directory / "copy").stat().st_blocks == 32
     mount.umount()
 
 

@@ -121,7 +121,7 @@ class Program:
         self._model.may_be_full = True
         with self._closing(self._calls.open_unnamed("")) as file:
             try:
-                self._calls.preallocate(file, 0, 1 << 40)
+                self._calls.preallocate_all(file)
             finally:
                 self._world.sleep(FULL_TIME * self._random.random())
 

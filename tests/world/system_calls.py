@@ -410,6 +410,22 @@ class SystemCalls:
             run(self._thread.request("fallocate", file.inode.ino, _KEEP_SIZE, offset, length))
             file.inode.invalidate_attributes()
 
+    def preallocate_all(self, file: File) -> None:
+        """Allocate the blocks that are free now, in ever smaller pieces, because a failed call keeps nothing."""
+        free = self.statfs().f_bavail
+        taken = 0
+        count = free
+        while count:
+            try:
+                self.preallocate(file, taken * PAGE, count * PAGE)
+            except OSError as error:
+                if error.errno != errno.ENOSPC:
+                    raise
+                count //= 2
+            else:
+                taken += count
+                count = min(count, free - taken)
+
     def check_owner(self, file: File, uid: int) -> bool:
         """Return the result of `inode_owner_or_capable` for a user, as in fchmod(2).  It sends no request."""
         return file.inode.access[1] == uid

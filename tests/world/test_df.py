@@ -28,6 +28,11 @@ def allocate(calls: SystemCalls, name: str, blocks: int) -> None:
         calls.preallocate(file, 0, blocks * 4096)
 
 
+def fill_data(calls: SystemCalls, name: str) -> None:
+    with calls.opened(name, os.O_WRONLY) as file:
+        calls.preallocate_all(file)
+
+
 def truncate(calls: SystemCalls, name: str) -> None:
     with calls.opened(name, os.O_WRONLY) as file:
         calls.truncate(file, 0)
@@ -60,7 +65,10 @@ def test_used_and_available_add_up_to_the_size_of_the_data(world: World) -> None
         check(host, BLOCKS // 2 + 1, 3)
 
     with pytest.raises(Failed):
-        other.run(allocate, "rest", BLOCKS)
+        other.run(allocate, "rest", BLOCKS * 3 // 4)
+    other.run(SystemCalls.syncfs)
+    check(other, BLOCKS // 2 + 1, 4)
+    other.run(fill_data, "rest")
     full = df(other)
     assert full.f_bavail == 0 <= full.f_bfree <= 64
 

@@ -23,6 +23,7 @@ The modules:
     dirty_data, writeback       dirty file data, and its write-back
     block_runs, recent_blocks   maps of data blocks, and copies of those written recently
     data_space, trim            allocation of data blocks, and discards of free ones
+    windows                     free blocks that are set aside for growing files
     open_versions               data versions whose blocks may be overwritten in place
 
     transactions, transaction   when to commit, and what one commit writes

@@ -3,6 +3,7 @@
 from bisect import bisect_left, insort
 
 from scoutfs.client.volume.dirty_data import DirtyData
+from scoutfs.client.volume.windows import Windows
 from scoutfs.files.data.extent_map import Piece
 from scoutfs.files.errors import NoDataSpace
 from scoutfs.files.inode import BLOCK_SIZE
@@ -26,17 +27,21 @@ class DataAllocator:
     data: buffer that receives written blocks and writes them back later
     total_blocks: size of the data device in 4 KiB blocks; the volume may be enlarged later
     avail, freed: this node's private trees of allocatable extents and of freed extents
+    windows: the free blocks that the node sets aside for growing files
 
     `read` may block on the device.  While `may_block` is False, it raises NotCached instead.
     """
 
     may_block = True
 
-    def __init__(self, data: DirtyData, total_blocks: int, avail: FreeExtents, freed: FreeExtents) -> None:
+    def __init__(
+        self, data: DirtyData, total_blocks: int, avail: FreeExtents, freed: FreeExtents, windows: Windows
+    ) -> None:
         self.total_blocks = total_blocks
         self._data = data
         self._avail = avail
         self._freed = freed
+        self._windows = windows
         self._cached: list[Extent] = []
         """Free extents that were taken out of `avail` but are not allocated yet."""
         self._pending_frees: list[Extent] = []
@@ -62,7 +67,7 @@ class DataAllocator:
     @property
     def available(self) -> int:
         """Number of blocks that this transaction can still allocate."""
-        available = self._avail.total_len
+        available = self._avail.total_len + self._windows.blocks
         for extent in self._cached:
             available += extent.length
         return available
@@ -88,6 +93,11 @@ class DataAllocator:
         return len(self._pending_frees)
 
     @property
+    def pending_extents(self) -> int:
+        """Number of freed extents and windows that `finish` has to insert into the trees."""
+        return len(self._pending_frees) + len(self._windows.held)
+
+    @property
     def withholds_space(self) -> bool:
         """True if the transaction has freed more blocks than it can still allocate.
 
@@ -104,10 +114,12 @@ class DataAllocator:
 
         Raises CommitNeeded if the next transaction may have free blocks, and NoDataSpace if it will not.
         """
+        for window in self._windows.remove_unwanted():
+            self._cache(*window)
         found = self._take(count) if count >= CACHED_BLOCKS else None
         if found is None:
             if not self._cached:
-                refill = self._take(CACHED_BLOCKS)
+                refill = self._take(CACHED_BLOCKS) or self._take_window()
                 if refill is not None:
                     self._cached.append(refill)
             if not self._cached:
@@ -123,6 +135,33 @@ class DataAllocator:
         self.wants_commit = self._has_reserve and self.available < DATA_COMMIT_LOW
         return found.start, found.length
 
+    def allocate_for(self, ino: int, count: int, ahead: int) -> tuple[int, int]:
+        """Allocate like `allocate`, from the window of a file.  If it has none, it gets one of up to `ahead` blocks."""
+        if ino in self._windows.earlier:
+            self._hold_again(ino)
+        start, length = self._windows.remove(ino) or self.allocate(max(count, ahead))
+        if count < length:
+            self._windows.hold(ino, Extent(start + count, length - count))
+        self.wants_commit = self._has_reserve and self.available < DATA_COMMIT_LOW
+        return start, min(count, length)
+
+    def _hold_again(self, ino: int) -> None:
+        """Take what is left of a file's window from an earlier transaction out of the `avail` tree."""
+        start, length = self._windows.earlier[ino]
+        free = self._avail.find(start)
+        if free is None or free.start > start:
+            self._windows.remove(ino)
+            return
+        window = Extent(start, min(length, free.end - start))
+        self._avail.remove(window)
+        insort(self._taken, window)
+        self._windows.remove(ino)
+        self._windows.hold(ino, window)
+
+    def _take_window(self) -> Extent | None:
+        """Take the least recently used window away from its file; return None if no window is held."""
+        return self._windows.remove(next(iter(self._windows.held))) if self._windows.held else None
+
     def _take(self, count: int) -> Extent | None:
         """Take up to `count` consecutive blocks out of the `avail` tree; return None if it is empty.
 
@@ -134,6 +173,9 @@ class DataAllocator:
             found = avail.largest()
             if found is None:
                 break
+            if (ino := self._windows.owner(found.start)) in self._windows.earlier:
+                self._hold_again(ino)
+                continue
             if found.end > self.total_blocks:
                 self.total_blocks = max(self.total_blocks, avail.tree.writer.reader.read_data_blocks())
             total = self.total_blocks
@@ -149,6 +191,13 @@ class DataAllocator:
 
     def give_back(self, blkno: int, count: int) -> None:
         """Release blocks that were just allocated but not used, so that this transaction can allocate them again."""
+        ino = self._windows.owner(blkno + count)
+        if ino in self._windows.held and (rest := self._windows.remove(ino)):
+            self._windows.hold(ino, Extent(blkno, count + rest.length))
+        else:
+            self._cache(blkno, count)
+
+    def _cache(self, blkno: int, count: int) -> None:
         if self._cached and self._cached[-1].start == blkno + count:
             count += self._cached.pop().length
         self._cached.append(Extent(blkno, count))
@@ -195,7 +244,7 @@ class DataAllocator:
 
         The allocated blocks then no longer count as new, because a replay makes them visible as a commit does.
         """
-        unused = sorted(self._cached)
+        unused = sorted([*self._cached, *self._windows.held.values()])
         allocated = [part for extent in self._taken for part in extent.outside(unused)]
         self._taken = unused
         freed = self._pending_frees[self._logged_frees :]
@@ -207,6 +256,7 @@ class DataAllocator:
 
         Raises the same errors as `FreeExtents.insert`.  After an error, another call resumes where this one stopped.
         """
+        self._cached += self._windows.let_go()
         self._avail.add_all(self._cached)
         self._freed.add_all(self._pending_frees, self._avail)
         return self._avail.root, self._freed.root

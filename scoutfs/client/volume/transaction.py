@@ -10,6 +10,7 @@ from collections.abc import Callable
 from scoutfs.client.volume.data_space import LOW, DataAllocator
 from scoutfs.client.volume.dirty_data import DirtyData
 from scoutfs.client.volume.item_cache import ItemCache
+from scoutfs.client.volume.windows import Windows
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.files.inode_item import InodeItem
@@ -69,6 +70,7 @@ class NodeTransaction:
     opened: the server's response to GET_LOG_TREES, a 472-byte `scoutfs.format.logs.LogTrees`
     own_log: state of this node's log tree
     may_overwrite: see `OpenVersions.may_overwrite`
+    windows: see `DataAllocator`
 
     The attribute `space` is the transaction's data block allocator.
     """
@@ -81,6 +83,7 @@ class NodeTransaction:
         opened: bytes,
         own_log: OwnLog,
         may_overwrite: Callable[[InodeItem], bool],
+        windows: Windows,
     ) -> None:
         parsed = LogTrees.parse(opened)
         own_log.opened(parsed.nr, has_filter=bool(parsed.bloom_ref.blkno))
@@ -93,7 +96,9 @@ class NodeTransaction:
         """Number of metadata blocks that are set aside for the intent log."""
         self._trees = LogTreeWriter(writer, parsed, volume.total_meta_blocks, self.log_blocks)
         self.allocator = self._trees.allocator
-        self.space = DataAllocator(data, volume.data.size // BLOCK_SIZE, self._trees.data_avail, self._trees.data_freed)
+        self.space = DataAllocator(
+            data, volume.data.size // BLOCK_SIZE, self._trees.data_avail, self._trees.data_freed, windows
+        )
         self.seq: int = parsed.get_trans_seq
         self.log = own_log.number
         """Number that identifies this transaction's log tree; see `OwnLog`."""
@@ -166,7 +171,7 @@ class NodeTransaction:
         leaves = 2 * min(cache.dirty_count, self._leaves) + new_leaves
         parents = leaves // 100 + self._trees.items.root.height + 1
         search = 2 + len(self._entries) * ENTRY_MAX_SIZE // LEAF_SPACE
-        extents = 4 + 4 * min(self.space.pending_frees, 1 + self.space.pending_frees // 200)
+        extents = 4 + 4 * min(self.space.pending_extents, 1 + self.space.pending_extents // 200)
         return leaves + parents + search + extents + 3
 
     @property

@@ -14,6 +14,7 @@ from scoutfs.client.volume.mutex import MetadataMutex
 from scoutfs.client.volume.open_versions import OpenVersions
 from scoutfs.client.volume.transaction import NodeTransaction, OwnLog
 from scoutfs.client.volume.trim import Trim
+from scoutfs.client.volume.windows import Windows
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.extent import Extent
@@ -128,6 +129,8 @@ class Transactions:
         """Error message of the step that is being retried; empty if nothing is failing."""
         self.data = DirtyData(volume.data)
         """Dirty file data, which is written to the device before the transaction is committed."""
+        self.windows = Windows()
+        """Free blocks that are set aside for growing files."""
         self.reads = InflightReads()
         """File data reads in flight.  A commit waits for them, because it lets other nodes reuse freed blocks."""
         self.logging = Promptly(trio.Lock())
@@ -502,7 +505,7 @@ class Transactions:
         async with self._mutex.lock():
             available_before = 0 if self.current is None else self.current.space.available
             self.current = NodeTransaction(
-                self._volume, self.data, self._writer, opened, self._own_log, self._versions.may_overwrite
+                self._volume, self.data, self._writer, opened, self._own_log, self._versions.may_overwrite, self.windows
             )
             self._uncommitted = self.current
             self._mutex.space = self.current.space

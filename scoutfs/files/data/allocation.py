@@ -5,6 +5,7 @@ from typing import NamedTuple
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.data.extent_changes import extent_at, set_extent
 from scoutfs.files.data.extents import DataExtent
+from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.format.extent import ExtentFlag
 
@@ -33,7 +34,10 @@ class AllocationRequest(NamedTuple):
 def allocate(
     batch: WriteBatch, inode: InodeItem, block: int, count: int, found: DataExtent | None, options: Preallocation
 ) -> tuple[int, int]:
-    """Allocate space for up to `count` file blocks starting at `block`.  Extra preallocated blocks stay unwritten.
+    """Allocate space for up to `count` file blocks starting at `block`.
+
+    Room for a file to grow is only set aside in the allocator.  Extra blocks become unwritten extents only where they
+    replace offline data, or fill a region before EOF.
 
     found: extent at or after `block`, from `extent_at`
     count: number of blocks to be written; they must all lie in the extent or hole at `block`
@@ -43,7 +47,13 @@ def allocate(
     """
     offline = found is not None and found.start <= block
     wanted = request(batch, inode, block, found, options)
-    blkno, got = batch.allocate(max(wanted.length, count) if wanted.start == block else wanted.length)
+    eof = -(-inode.size // BLOCK_SIZE)
+    if not offline and (options.contig_only or block >= eof):
+        blkno, count = batch.allocate_for(inode.ino, count, wanted.start + wanted.length - block)
+        set_extent(batch, inode, DataExtent(block, count, blkno, 0))
+        return blkno, count
+    length = wanted.length if offline else min(wanted.length, eof - wanted.start)
+    blkno, got = batch.allocate(max(length, count) if wanted.start == block else length)
     start = max(wanted.start, block + 1 - got)
     count = min(count, start + got - block)
     if got > count:

@@ -51,13 +51,13 @@ def unwritten_parts(items: Items, ino: int, total_blocks: int, ranges: Sequence[
         found.part(max(found.start, blocks.start), min(found.end, blocks.stop))
         for blocks in ranges
         for found in read_extents(items, ino, total_blocks, blocks.start, blocks.stop - 1)
-        if found.unwritten and not found.offline
+        if found.unwritten
     )
     return list(islice(parts, FREED_MAX))
 
 
 def free_unwritten(batch: WriteBatch, ino: int, ranges: Sequence[range]) -> int:
-    """Turn the unwritten extents in `ranges` into holes, and return the number of extents freed.
+    """Turn the unwritten extents in `ranges` into holes or plain offline extents; return how many were freed.
 
     If the result is `FREED_MAX`, more extents may remain.
     """
@@ -65,7 +65,7 @@ def free_unwritten(batch: WriteBatch, ino: int, ranges: Sequence[range]) -> int:
     count = 0
     for blocks in ranges:  # one by one, since they may overlap
         for part in unwritten_parts(batch, ino, batch.space.total_blocks, [blocks])[: FREED_MAX - count]:
-            set_extent(batch, inode, DataExtent(part.start, part.length, 0, 0))
+            set_extent(batch, inode, DataExtent(part.start, part.length, 0, part.flags & ExtentFlag.OFFLINE))
             batch.free(part.blkno, part.length)
             count += 1
     if count:

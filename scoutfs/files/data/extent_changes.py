@@ -5,7 +5,8 @@ from itertools import islice
 
 from scoutfs.files.batch import WriteBatch, item_key
 from scoutfs.files.data.extents import DataExtent, first_extent, read_extents
-from scoutfs.files.inode import BLOCK_SIZE
+from scoutfs.files.data.unwritten import set_unwritten_blocks
+from scoutfs.files.inode import BLOCK_SIZE, unwritten_blocks
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import NUMBER_MAX
 from scoutfs.files.quota import charge
@@ -80,6 +81,7 @@ def _find(batch: WriteBatch, ino: int) -> Find:
 def _apply(batch: WriteBatch, inode: InodeItem, changes: Changes, *, is_free: bool = False) -> None:
     """Update the extent items, the inode's block counts and quota usage.  Every extent change goes through here."""
     allocated = 0
+    unwritten = 0
     online = inode.online_blocks
     offline = inode.offline_blocks
     for extents, sign in ((changes.removed, -1), (changes.inserted, 1)):
@@ -96,9 +98,13 @@ def _apply(batch: WriteBatch, inode: InodeItem, changes: Changes, *, is_free: bo
                 online += sign * length
             elif flags & _OFFLINE:
                 offline += sign * length
+            else:
+                unwritten += sign * length
     if batch.quotas.ledger.accounts:
         grown = max(0 if is_free else allocated, online - inode.online_blocks, 0)
         charge(batch, inode, Usage(bytes=grown * BLOCK_SIZE))
     # On a corrupt volume the counts may have been too small.  Clamp them, since stat(2) cannot report negative values.
     inode.online_blocks = max(online, 0) & NUMBER_MAX
     inode.offline_blocks = max(offline, 0) & NUMBER_MAX
+    if unwritten:
+        set_unwritten_blocks(inode, unwritten_blocks(inode) + unwritten)

@@ -25,6 +25,7 @@ from scoutfs.files.long_scans import ScanPaused
 from scoutfs.files.quota import check_allocation, check_write
 from scoutfs.files.quota_usage import bytes_to_allocate
 from scoutfs.files.store import CommitNeeded, VersionNotOpen
+from scoutfs.format.block import DATA_START_BLKNO
 from scoutfs.format.checksum import Buffer
 from scoutfs.format.extent import ExtentFlag
 from scoutfs.format.inode import InodeFlag
@@ -92,9 +93,18 @@ def write(
 
 
 def preallocate(
-    batch: WriteBatch, ino: int, offset: int, length: int, caller: Caller, *, keep_size: bool = False
+    batch: WriteBatch,
+    ino: int,
+    offset: int,
+    length: int,
+    caller: Caller,
+    *,
+    keep_size: bool = False,
+    took: Callable[[range], None] = lambda blocks: None,
 ) -> int:
     """Preallocate blocks for a range of a file, which read as zeros, as fallocate(2) does.
+
+    took: called with each range of file blocks that was allocated, once the batch is applied
 
     Clears set-id bits and capabilities like a write.  Processes as much as fits in one transaction.  Returns the offset
     at which to continue, which is at least `offset` + `length` when done.  Raises Refused, NotPermitted for a retained
@@ -140,6 +150,7 @@ def preallocate(
             break
         flags = (here.flags if here is not None else 0) | ExtentFlag.UNWRITTEN
         set_extent(batch, inode, DataExtent(block, got, blkno, flags))
+        batch.when_applied(partial(took, range(block, block + got)))
         block += got
         allocated += 1
     size = min(block * BLOCK_SIZE, end)
@@ -150,6 +161,18 @@ def preallocate(
         inode.modified(batch.now)
     batch.set(inode)
     return max(block * BLOCK_SIZE, offset)
+
+
+def check_fits(batch: WriteBatch, inode: InodeItem, offset: int, end: int) -> None:
+    """Raise NoSpace if even an empty volume could not hold a byte range.  The other errors of `preallocate` go first.
+
+    This is not NoDataSpace, for which the caller would wait while the archiver releases all other files in vain.
+    """
+    check_changeable(inode)
+    count = -(-end // BLOCK_SIZE) - offset // BLOCK_SIZE + DATA_START_BLKNO
+    if end <= SIZE_MAX and count > batch.space.total_blocks and count > batch.blocks.read_data_blocks():
+        check_allocation(batch, inode, offset, end)
+        raise NoSpace(f"inode {inode.ino}: {end - offset} bytes are more than the volume can hold")
 
 
 def check_changeable(inode: InodeItem) -> None:

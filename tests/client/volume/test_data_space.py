@@ -7,6 +7,7 @@ import pytest
 
 from scoutfs.client.volume.data_space import CACHED_BLOCKS, LOW, DataAllocator
 from scoutfs.client.volume.dirty_data import DirtyData
+from scoutfs.client.volume.windows import Windows
 from scoutfs.files.errors import NoSpace
 from scoutfs.files.store import CommitNeeded
 from scoutfs.format.extent import Extent
@@ -33,7 +34,12 @@ class World:
         io = MemoryIO({"data": Image(TOTAL << 12)})
         self.device = Device.open("data", writable=True, io=io)
         self.data = DirtyData(self.device)
-        self.space = DataAllocator(self.data, TOTAL, self.avail, self.freed)
+        self.windows = Windows()
+        self.space = DataAllocator(self.data, TOTAL, self.avail, self.freed, self.windows)
+
+    def commit(self) -> None:
+        self.space.finish()
+        self.space = DataAllocator(self.data, TOTAL, self.avail, self.freed, self.windows)
 
     def damage_reports(self) -> list[str]:
         """Return a list that receives the reports of damage from now on."""

@@ -13,8 +13,10 @@ from scoutfs.client.volume.quotas import TOTALS_AGE
 from scoutfs.files.acl import remove_attribute, set_attribute
 from scoutfs.files.attr_x import NewAttrX, set_attr_x
 from scoutfs.files.attributes import NewAttributes, set_attributes
+from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import ROOT, Caller, Capability
-from scoutfs.files.data.extents import read_extents
+from scoutfs.files.data.extent_changes import set_extent
+from scoutfs.files.data.extents import DataExtent, read_extents
 from scoutfs.files.data.truncate import finish_truncate, set_size
 from scoutfs.files.data.writing import preallocate, write
 from scoutfs.files.errors import OtherProject, QuotaExceeded
@@ -24,6 +26,7 @@ from scoutfs.files.namespace.rename import Names, RenameFlag
 from scoutfs.files.quota import add_rule
 from scoutfs.files.quota_ledger import TREE_XATTR, Account, QuotaOwner, limit_rule
 from scoutfs.files.quota_rules import parse_rule
+from scoutfs.format.extent import ExtentFlag
 from scoutfs.format.quota import QuotaOp, QuotaSource
 from tests.world import steps
 from tests.world.operations import ROOT_INO, Operations
@@ -121,6 +124,21 @@ def test_appending_streams_reach_the_limit_regardless_of_preallocation(world: Wo
     with tenant_of(world, ANN) as tenant:
         inos = [tenant.file() for _ in range(3)]
         assert until_refused(lambda done: tenant.append(inos[done % 3], 1)) == LIMIT
+
+
+@simulated
+def test_writes_to_what_the_kernel_module_has_preallocated_are_counted(world: World) -> None:
+    def preallocate_for_free(batch: WriteBatch, ino: int) -> None:
+        inode = batch.open(ino)
+        blkno, length = batch.allocate(LIMIT // 4)
+        set_extent(batch, inode, DataExtent(LIMIT // 2, length, blkno, ExtentFlag.UNWRITTEN), is_free=True)
+        batch.set(inode)
+
+    with tenant_of(world, ANN) as tenant:
+        ino = tenant.file(LIMIT // 2)
+        tenant.run(preallocate_for_free, ino)
+        assert until_refused(lambda done: tenant.file(1)) == LIMIT - LIMIT // 2
+        assert until_refused(lambda done: tenant.append(ino, 1)) == 0
 
 
 @simulated

@@ -62,6 +62,7 @@ def test_extents_match_a_recorded_volume() -> None:
     assert layout(world, all_of_it) == [(0, 25, 1)]
     assert after == before._replace(online_blocks=0, offline_blocks=25, meta_seq=after.meta_seq)
     tail = written(world, b"rel_tail", 50_001)
+    world.run(preallocate, tail, 0, 16 * BLOCK, ROOT, keep_size=True)  # as the kernel module does on its own
     through(world, release, tail, 10 * BLOCK, 3 * BLOCK, 13)
     assert world.run(release_past_eof, tail)
     assert layout(world, tail) == [(0, 10, 0), (10, 3, 1), (13, 3, 2)]

@@ -116,7 +116,7 @@ def test_changes_to_an_offline_file(site: Site, other: Path, tmp_path: Path, scr
 @pytest.mark.parametrize("is_retained", [False, True])
 def test_holes_and_preallocated_blocks(site: Site, is_retained: bool):
     data = sparse(path := site.root / f"sparse{is_retained}")
-    blocks = path.stat().st_blocks
+    blocks = 8 * inode_of(path).online_blocks  # the preallocated ones come back as holes
     site.cluster.run("scoutfs", "set-attr-x", "-t", str(int(is_retained)), str(path))
     with path.open("rb" if is_retained else "r+b"):
         site.archive("release", path)
