@@ -8,8 +8,9 @@ from scoutfs.format.block import FormatError
 
 FILES_MAX = 32
 """Maximum number of files in one USES request, whose response is limited to 1,100 bytes."""
-ENTRY = struct.Struct("<?7xQQQ")
+ENTRY = struct.Struct("<?3xIQQQ")
 """Encoding of a `FileUse`."""
+_SCANNED_MAX = (1 << 32) - 1
 _ID = struct.Struct("<Q")
 
 
@@ -20,30 +21,36 @@ class FileUse(NamedTuple):
     began: start of the latest use
     ended: its last close, or its start if there was none yet
     previous: start of the use before it
+    scanned: end of the latest scan of the volume, which is no use but has set the access times of files
     """
 
     is_open: bool = False
     began: int = 0
     ended: int = 0
     previous: int = 0
+    scanned: int = 0
 
     def merged(self, other: FileUse) -> FileUse:
         """Return the combination of what two nodes know about a file."""
         began = max(self.began, other.began)
         earlier = [start for start in (self.began, self.previous, other.began, other.previous) if start < began]
-        return FileUse(self.is_open or other.is_open, began, max(self.ended, other.ended), max(earlier, default=0))
+        ended, scanned = max(self.ended, other.ended), max(self.scanned, other.scanned)
+        return FileUse(self.is_open or other.is_open, began, ended, max(earlier, default=0), scanned)
 
 
 def build_entries(uses: Iterable[FileUse]) -> bytes:
     """Encode an array of uses."""
-    return b"".join(ENTRY.pack(*use) for use in uses)
+    return b"".join(ENTRY.pack(use.is_open, min(use.scanned, _SCANNED_MAX), *use[1:4]) for use in uses)
 
 
 def parse_entries(data: bytes, count: int) -> list[FileUse]:
     """Decode an array of uses.  Raises FormatError unless there are exactly `count`."""
     if len(data) != count * ENTRY.size:
         raise FormatError(f"{len(data)} bytes for the uses of {count} files")
-    return [FileUse(*fields) for fields in ENTRY.iter_unpack(data)]
+    return [
+        FileUse(is_open, began, ended, previous, scanned)
+        for is_open, scanned, began, ended, previous in ENTRY.iter_unpack(data)
+    ]
 
 
 def build_request(req_id: int, inos: Sequence[int]) -> bytes:

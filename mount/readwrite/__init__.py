@@ -16,6 +16,6 @@ The modules:
     lost_changes, loss_reports   changes that a fence discarded, and how syncs report them
     access_times                 which opens count as reads, and the task that stores their times
     pending_reads                the reads whose times are not stored yet, and the rule of relatime
-    recent_uses                  the latest uses of files, for the archiver
+    recent_uses, volume_scans    the latest uses of files, for the archiver, and the scans that do not count
     project_space                project quotas as statfs(2) shows them
 """

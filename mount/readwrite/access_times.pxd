@@ -12,10 +12,10 @@ from scoutfs.mount.readwrite.recent_uses cimport RecentUses
 cdef class AccessTimes:
     cdef KernelInodeCache _cache
     cdef readonly object _client, _mode, _mode_checked_at, _crowded, _links
-    cdef bint _is_noatime
+    cdef bint _is_judging, _is_noatime
     cdef readonly RecentUses _uses
     cdef readonly PendingReads _pending
 
-    cpdef bint opened(self, InodeItem inode, int flags, bint is_new) except -1
+    cpdef bint opened(self, InodeItem inode, int flags, bint is_new, uid=*) except -1
     cdef bint _counts(self, now) except -1
     cdef _note(self, InodeItem inode, now)

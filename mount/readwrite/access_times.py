@@ -61,6 +61,7 @@ class AccessTimes:
         self._is_noatime = False
         self._mode_checked_at = 0
         self._uses = RecentUses()
+        self._is_judging = False
         self._pending = PendingReads()
         self._crowded = trio.Event()
         self._links: dict[int, int] = {}
@@ -83,17 +84,25 @@ class AccessTimes:
             await pages.drop(inode.ino, 0, 1)
             await pages.drop(inode.ino, inode.size - 1, inode.size)
 
-    def opened(self, inode: InodeItem, flags: int, is_new: bool) -> bool:
+    def opened(self, inode: InodeItem, flags: int, is_new: bool, uid: int = 0) -> bool:
         """Record an open(2) with these flags.  Return True if it counts as a reader, for which `closed` must follow."""
         if flags & _MODE_BITS not in _READING:
             return False
         now = time.clock_gettime_ns(KERNEL_CLOCK)
         if not self._counts(now):
             return False
-        self._uses.opened(inode, now / 1e9, is_new)
+        self._uses.opened(inode, now / 1e9, is_new, uid)
+        if self._uses.scans.suspects:
+            self._judge_soon()
         if not is_new and not self._cache.known(inode.ino).is_unread(inode):
             self._note(inode, now)
         return True
+
+    def refused(self, uid: int) -> None:
+        """Record an open(2) that `norecall` has failed.  A backup passes the offline files that way."""
+        self._uses.scans.add(uid, None, time.clock_gettime_ns(KERNEL_CLOCK) / 1e9)
+        if self._uses.scans.suspects:
+            self._judge_soon()
 
     def read(self, inode: InodeItem) -> None:
         """Record a read through a handle that counts as a reader.  Its open has covered all but a change since."""
@@ -161,6 +170,17 @@ class AccessTimes:
             self._mode_checked_at = now
             self._is_noatime = self._mode.is_noatime()
         return not self._is_noatime
+
+    def _judge_soon(self) -> None:
+        """Find out in the background whether the suspected scans have covered most files of the volume."""
+        if not self._is_judging:
+            self._is_judging = True
+            self._cache.pages.defer(self._judge)
+
+    async def _judge(self) -> None:
+        with suppress(ScoutfsError):  # the next open tries again
+            self._uses.scans.judge(await self._client.count_inodes())
+        self._is_judging = False
 
     def _expire_links(self) -> None:
         """Drop the cached targets of symbolic links once an hour, so that their next use reaches the node."""

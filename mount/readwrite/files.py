@@ -26,6 +26,7 @@ from scoutfs.files.errors import (
     Exists,
     IsADirectory,
     NotPermitted,
+    OfflineError,
     QuotaExceeded,
     Stale,
     Unsupported,
@@ -447,7 +448,11 @@ class ReadWriteFiles(FileLookup):
         inode = await self.inode(ino)
         _check_retention(inode, flags, request)
         if inode.offline_blocks:
-            await self._staging.check_open(inode, flags, request.pid)
+            try:
+                await self._staging.check_open(inode, flags, request.pid)
+            except OfflineError:
+                self.runner.access_times.refused(request.uid)
+                raise
             inode = await self.inode(ino)  # the check may have waited
         if inode.offline_blocks and flags & os.O_APPEND and flags & os.O_ACCMODE and not flags & os.O_NONBLOCK:
             # The append would wait for the data while holding the inode lock.  Wait now, while no kernel lock is held.

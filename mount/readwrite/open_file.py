@@ -34,6 +34,9 @@ from scoutfs.mount.readwrite.scans import ask_in_steps
 from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
 from scoutfs.mount.readwrite.write import Write, whole_blocks
 
+CACHED_OFFLINE_MAX = 1024
+"""Number of offline blocks up to which an O_RDWR handle uses the page cache.  It is cheap to recall so few."""
+
 
 class ReadWriteOpenFile:
     """Handle of an open regular file.
@@ -44,11 +47,13 @@ class ReadWriteOpenFile:
     is_new: the request has created the file
 
     With FUSE's `direct_io` flag, the kernel passes each read(2) and write(2) on unchanged, and caches pages only for
-    mappings.  The flag is set in three cases:
+    mappings.  The flag is set in four cases:
 
     * O_APPEND, because only the holder of the cluster lock knows where the file ends.  The exception is a handle that
       also allows reading, on a kernel that cannot map `direct_io` handles.
     * O_WRONLY, because the page cache may split one write into several requests, and a crash may lose some of them.
+    * O_RDWR, if much of the file is offline.  A mapping could store to a cached page, and its write-back needs the
+      whole file, so a cached read would have to recall all of it.
     * The kernel's size is wrong and cannot be corrected, because a probe finds no path to the mount.
 
     If the file may be mapped through a cached handle, even an O_WRONLY handle uses the page cache, so that both see the
@@ -79,7 +84,8 @@ class ReadWriteOpenFile:
         if access == O_WRONLY:
             self.direct_io = flags & O_APPEND != 0 or not (found.writers and found.cached_writers)
         elif access == O_RDWR and maps_direct_io and not found.cached_writers:
-            self.direct_io = flags & O_APPEND != 0 or found.writers > 0
+            is_mostly_offline = inode is not None and inode.offline_blocks > CACHED_OFFLINE_MAX
+            self.direct_io = flags & O_APPEND != 0 or found.writers > 0 or is_mostly_offline
         else:
             self.direct_io = False
         self.direct_io |= size.is_unreachable and not size.is_expected()
@@ -98,7 +104,7 @@ class ReadWriteOpenFile:
         self._cache.opened(ino, self._use, inode, self.flushes)
         if not self.direct_io and access != O_WRONLY:
             found.pages().add_reader(request.pid, request.uid)
-        self._is_reader = inode is not None and runner.access_times.opened(inode, flags, is_new)
+        self._is_reader = inode is not None and runner.access_times.opened(inode, flags, is_new, request.uid)
         self._is_creator = is_new and not flags & O_APPEND
         """True if the file is probably complete when this handle is closed.  Any other may be a log."""
         self._has_archive: bool | None = None
@@ -177,8 +183,8 @@ class ReadWriteOpenFile:
         return data
 
     async def _read_once_staged(self, offset: int, size: int, pages: bool, pid: int, uid: int) -> Buffer:
-        # Pages are shared, so a mapping of another handle could store to them.
-        is_read_only = not (self._use or self.wants_recall) and not (pages and self._cache.known(self.ino).writers)
+        # A later write recalls the rest itself, but a store cannot.  The mapping may belong to another handle.
+        is_read_only = not self.wants_recall and not (pages and self._cache.known(self.ino).writers)
         locks = KernelLocks(pid, whole_blocks(offset, size) if pages else None, False, uid, is_read_only)
         if pages:
             attempt = partial(self._read_pages, offset, size, pid, uid)

@@ -4,6 +4,7 @@ from random import Random
 
 import pytest
 
+from scoutfs.api import FileUse
 from scoutfs.archive import administration
 from scoutfs.archive.jobs import queues, space
 from tests.archive.memory_host import block_ranges
@@ -123,6 +124,7 @@ def test_a_scan_of_online_files_does_not_overtake_the_working_set(
 ):
     monkeypatch.setattr(queues, "HELD_MAX", held_max)
     working, old = add(model, 8), add(model, 9)
+    model.let_pass(8 * DAY)
     read(model, working * 2 + old)
     assert released(model) == set(old[:3])
 
@@ -136,7 +138,8 @@ def test_a_scan_does_not_keep_the_volume_above_the_watermark(model: ArchiveModel
 @pytest.mark.parametrize("how", ["read again", "recalled again", "command"])
 def test_a_recalled_file_joins_the_working_set(model: ArchiveModel, how: str):
     old, inos = add(model, 1, released=True), add(model, 16)
-    read(model, old)
+    model.let_pass(8 * DAY)
+    read(model, inos + old)
     if how == "recalled again":
         assert released(model) == set(old)
         read(model, old)
@@ -147,6 +150,45 @@ def test_a_recalled_file_joins_the_working_set(model: ArchiveModel, how: str):
         read(model, old)
     model.let_pass(2 * COPY_AFTER)
     assert released(model) == set(inos[:3])
+
+
+@pytest.mark.parametrize("is_fresh", [True, False])
+def test_a_nightly_scan_of_offline_files_displaces_only_itself(model: ArchiveModel, is_fresh: bool):
+    old, inos = add(model, 4, released=True), add(model, 16)
+    if not is_fresh:
+        model.let_pass(8 * DAY)
+        read(model, inos)
+    for _ in range(5):
+        model.let_pass(DAY)
+        for ino in old:
+            read(model, [ino])
+            model.let_pass(2 * COPY_AFTER)
+            assert released(model) == {ino}
+
+
+@pytest.mark.parametrize("keeps_mtime", [False, True])
+def test_a_write_ranks_as_high_as_repeated_reads(model: ArchiveModel, keeps_mtime: bool):
+    old = add(model, 12)
+    model.let_pass(8 * DAY)
+    for _ in range(2):
+        read(model, old)
+        model.let_pass(DAY)
+    for ino in add(model, 5):
+        if keeps_mtime:
+            model.volume.replace(ino, mtime=10**9, atime=model.volume.inode(ino).crtime)
+    assert released(model) == set(old[:3])
+
+
+def test_the_atimes_that_a_backup_has_set_do_not_count(model: ArchiveModel):
+    working, others = add(model, 8), add(model, 9)
+    read(model, working * 2)
+    model.let_pass(DAY)
+    now = int(model.volume.clock.now())
+    for ino in working + others:
+        model.volume.replace(ino, atime=now * 10**9)
+        model.volume.used[ino] = model.volume.used.get(ino, FileUse())._replace(scanned=now)
+    model.let_pass(2 * COPY_AFTER)
+    assert released(model) == set(others[:3])
 
 
 def test_stale_files_go_before_a_file_that_was_recalled_once(model: ArchiveModel):

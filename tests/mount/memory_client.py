@@ -70,6 +70,10 @@ class MemoryClient:
         mode = self.modes.get(_group(request), request.mode)
         return not self.held_back and serves(mode, request.mode)
 
+    async def count_inodes(self) -> int:
+        """Return the number of inodes."""
+        return self.world.inode_count
+
     def generation(self, ino: int) -> int:
         """Return the generation of the lock grants."""
         group = ino // LOCK_GROUP

@@ -216,3 +216,17 @@ def test_store_waits_for_a_busy_node(world: World) -> None:
     host.inside.call(be_busy)
     world.sleep(ROUND)
     assert atime(host, ino) > OLD
+
+
+@simulated
+def test_nightly_backups_on_another_host_are_no_uses(world: World) -> None:
+    asker, backup = world.start(1, 1)
+    names = [f"f{number}" for number in range(20)]
+    inos = [old_file(asker, name) for name in names]
+    for opened in names[:1], names[:1], names, names, names:
+        skip(world, 24 * HOUR)
+        backup.run(open_all, opened)
+        world.sleep(ROUND)
+    working, *others = asker.inside.call(asker.inside.files.uses.ask, inos)
+    assert [round((working.scanned - at) / HOUR) for at in (working.began, working.previous)] == [72, 96]
+    assert others == [FileUse(scanned=working.scanned)] * 19

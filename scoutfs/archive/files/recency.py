@@ -2,7 +2,8 @@
 
 Plain LRU lets one scan of old files displace the working set.  Two rules prevent that.  A file that a reader has
 recalled is *on probation* until it is used again, and ranks as if it had been idle for `RECENT`.  And a file that was
-used repeatedly is in a higher tier than those used once.
+written or used repeatedly is in a higher tier than those used once.  A nightly scan would defeat both rules, so the
+nodes do not report scans of the whole volume as uses, and the access times that those have set are ignored.
 """
 
 from enum import IntEnum
@@ -17,12 +18,14 @@ SKEW = 60
 """Seconds by which the clocks of hosts may differ without affecting the order."""
 STREAK_MAX = 2
 """Number of times that a file in repeated use is put on probation.  Otherwise a new working set might never stay."""
+STREAK_GAP = DAY // 2
+"""Seconds between its last two uses from which a file stays on probation all the same, because the job is nightly."""
 
 
 class UseTier(IntEnum):
     """Class of a file.  No file is released while a lower tier has one that can be.
 
-    REPEATED: its last two uses were within `RECENT` of each other, and the last within `RECENT` of now
+    REPEATED: it was written within `RECENT`, or used within `RECENT` and again within `RECENT` before that
     RECALLING: partly online, and either open or in the middle of a whole-file recall
     """
 
@@ -49,20 +52,27 @@ class Candidate(NamedTuple):
 def rank(file: Description, since: int, use: FileUse, now: int) -> Candidate:
     """Rank a file that has the time `since` in its queue.  The result's time is earlier only if that is after `now`."""
     inode = file.inode
-    # Users can set any time, and one in the future would keep the file online forever.
-    times = inode.atime // SECOND, inode.mtime // SECOND, use.began
-    began = max((time for time in times if time <= now + SKEW), default=0)
+
+    def latest(*times: int) -> int:
+        # Users can set any time, and one in the future would keep the file online forever.
+        return max((time for time in times if time <= now + SKEW), default=0)
+
+    atime, mtime = inode.atime // SECOND, inode.mtime // SECOND
+    # rsync and tar give a new file an old mtime, but leave it a new atime.
+    written = latest(mtime, min(inode.crtime // SECOND, atime))
+    began = latest(0 if use.scanned and atime <= use.scanned + SKEW else atime, mtime, use.began)
     is_repeated = use.began - use.previous < RECENT and now - use.began < RECENT
+    is_frequent = use.began - use.previous < STREAK_GAP
     fetched, streak = marks.Fetches.of(file)
     is_only_fetched = fetched > 0 and began <= fetched + (0 if is_repeated else SKEW)
-    is_on_probation = is_only_fetched and not (is_repeated and streak > STREAK_MAX)
+    is_on_probation = is_only_fetched and not (is_repeated and streak > STREAK_MAX and is_frequent)
 
     may_be_recalling = marks.FETCHED not in file.xattrs and now - since < DAY
     if inode.offline_blocks and (use.is_open or may_be_recalling):
         tier = UseTier.RECALLING
     elif use.is_open:
         tier = UseTier.OPEN
-    elif is_repeated and not is_only_fetched:
+    elif (is_repeated and not is_only_fetched) or (now - written < RECENT and not fetched):
         tier = UseTier.REPEATED
     else:
         tier = UseTier.ORDINARY

@@ -396,6 +396,11 @@ class VolumeClient:
             raise ScoutfsError("no inode number is left", errno.ENOSPC)
         return found.ino, found.nr
 
+    async def count_inodes(self) -> int:
+        """Return about how many inodes the volume has, including this node's uncommitted ones.  Raises ScoutfsError."""
+        committed = (await self.client.statfs()).inode_count
+        return committed + self.transactions.created_inodes - self.transactions.committed_inodes
+
     def has_room(self) -> bool:
         """Return True if file data can be written without blocking."""
         return self._writeback.has_room()

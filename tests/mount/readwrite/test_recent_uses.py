@@ -1,5 +1,7 @@
 """The tables of uses and of pending reads, and the merging of uses."""
 
+import struct
+
 import pytest
 
 from scoutfs.files.inode_item import new_inode_item
@@ -19,9 +21,9 @@ def use(table: RecentUses, ino: int, start: float, end: float) -> FileUse:
 
 def test_opens_that_follow_closely_are_one_use():
     table = RecentUses()
-    assert use(table, 5, 100, 110) == (False, 100, 110, 0)
-    assert use(table, 5, 110.9, 120) == (False, 100, 120, 0)
-    assert use(table, 5, 122, 123) == (False, 122, 123, 100)
+    assert use(table, 5, 100, 110) == FileUse(False, 100, 110, 0)
+    assert use(table, 5, 110.9, 120) == FileUse(False, 100, 120, 0)
+    assert use(table, 5, 122, 123) == FileUse(False, 122, 123, 100)
 
 
 def test_a_loop_of_opens_is_repeated_use():
@@ -50,7 +52,7 @@ def test_a_new_file_is_used_once_it_has_stayed_open():
     table = RecentUses()
     table.opened(new_inode_item(5, 0), 100, is_new=True)
     assert [table.renew(now) for now in (1000, 1900, 2000, 3700)] == [[], [5], [], [5]]
-    assert table.get(5, is_open=True) == (True, 3700, 3700, 1900)
+    assert table.get(5, is_open=True) == FileUse(True, 3700, 3700, 1900)
 
 
 def test_a_scan_does_not_displace_repeated_uses(monkeypatch: pytest.MonkeyPatch):
@@ -62,9 +64,58 @@ def test_a_scan_does_not_displace_repeated_uses(monkeypatch: pytest.MonkeyPatch)
     assert [ino for ino in range(10) if table.get(ino, is_open=False).began] == [0, 8, 9]
 
 
+def scan(table: RecentUses, inos: range, start: float, total: int = 40) -> None:
+    for ino in inos:
+        use(table, ino, start, start)
+        table.scans.judge(total)
+
+
+@pytest.mark.parametrize("night", [10, 86400])
+def test_a_scan_of_most_files_is_no_use_on_any_night(night: int):
+    table = RecentUses()
+    use(table, 3, 100, 100)
+    use(table, 3, 5000, 5000)
+    for nights in range(1, 6):
+        now = 10_000 + nights * night
+        scan(table, range(30), now)
+        found = {ino: table.get(ino, is_open=False) for ino in range(30)}
+        assert found == dict.fromkeys(range(30), FileUse(scanned=now)) | {3: FileUse(False, 5000, 5000, 100, now)}
+
+
+def test_a_scan_leaves_its_user_the_uses_between_and_after():
+    table = RecentUses()
+    scan(table, range(30), 100)
+    assert use(table, 3, 110, 110) == FileUse(False, 110, 110, 0, 100)
+    assert use(table, 3, 120, 120) == FileUse(False, 120, 120, 110, 100)
+    assert [use(table, 3, now, now).previous for now in range(130, 630, 10)] == list(range(120, 620, 10))
+
+
+def test_the_atime_that_a_scan_has_left_is_no_earlier_use():
+    table, inode = RecentUses(), new_inode_item(99, 0)
+    scan(table, range(30), 100)
+    inode.atime = 100 * 10**9
+    table.opened(inode, 5000)
+    assert table.get(99, is_open=True).previous == 0
+
+
+@pytest.mark.parametrize(("count", "total"), [(20, 40), (15, 15)])
+def test_a_working_set_is_no_scan_however_often_it_is_read(count: int, total: int):
+    table = RecentUses()
+    for now in range(100, 200, 10):
+        scan(table, range(count), now, total)
+    assert table.get(0, is_open=False) == FileUse(False, 190, 190, 180)
+
+
+def test_the_time_of_a_scan_is_merged_and_sent_in_the_padding():
+    merged = FileUse(True, 1, 2, 0, 7).merged(FileUse(scanned=9))
+    encoded = uses.build_entries([merged])
+    assert encoded == struct.pack("<?3xIQQQ", True, 9, 1, 2, 0)
+    assert uses.parse_entries(encoded, 1) == [merged]
+
+
 def test_a_merge_takes_the_second_latest_start():
-    assert FileUse(False, 50, 90, 10).merged(FileUse(True, 60, 70, 20)) == (True, 60, 90, 50)
-    assert FileUse(False, 50, 50, 10).merged(FileUse(False, 50, 50, 0)) == (False, 50, 50, 10)
+    assert FileUse(False, 50, 90, 10).merged(FileUse(True, 60, 70, 20)) == FileUse(True, 60, 90, 50)
+    assert FileUse(False, 50, 50, 10).merged(FileUse(False, 50, 50, 0)) == FileUse(False, 50, 50, 10)
 
 
 @pytest.mark.parametrize("size", [0, 8, 17, 8 * 34])

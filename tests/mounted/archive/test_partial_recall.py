@@ -13,6 +13,7 @@ from scoutfs.api import MountedVolume
 from scoutfs.files.data.extents import DataExtent
 from tests.mounted.archive.site import MIB, Site, inode_of, read
 from tests.mounted.cluster import Cluster, at_once, wait_until
+from tests.mounted.test_birth_times import LINUX
 
 pytestmark = pytest.mark.slow
 
@@ -44,6 +45,8 @@ def test_a_reader_gets_its_range_and_a_writer_the_whole_file(cluster: Cluster, i
     assert site.listed(path) == listed | {"state": "offline", "online_bytes": 0}
     with seen.open("r+b") as file:
         assert os.pread(file.fileno(), 1, 0) == data[:1]
+        assert allocated(path) == (MIB if LINUX >= (6, 6) else 40 * MIB + 4096)
+        os.pwrite(file.fileno(), data[:1], 0)
         assert not inode_of(path).offline_blocks
     assert read(seen) == data
 

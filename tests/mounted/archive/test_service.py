@@ -134,8 +134,8 @@ def test_a_file_that_can_be_mapped_gets_no_page_while_it_is_partly_offline(clust
     site.archive("release", path)
     site.serve()
     for flags, stays_offline in (os.O_RDONLY, True), (os.O_RDWR, False):
-        with open(os.open(path, flags), "rb") as file:
-            assert os.pread(file.fileno(), 1, 19 * MIB) == b"\0"
+        with open(os.open(path, flags), "rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as mapping:
+            assert mapping[19 * MIB] == 0
             assert bool(inode_of(path).offline_blocks) == stays_offline
 
 
