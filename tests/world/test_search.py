@@ -26,14 +26,11 @@ def short_search(world: World, kind: type[Search], seconds: float, garbage: int)
     kind(world).run(seconds)
 
 
-STALLS = pytest.mark.xfail(reason="known fault: fallocate stalls when it fills an archived volume", strict=False)
-
-
 @pytest.mark.parametrize(
     ("kind", "seconds", "seed"),
     [
         (Search, 10.0, SEED),
-        pytest.param(ArchiveSearch, 3.0, SEED, marks=STALLS),
+        (ArchiveSearch, 3.0, SEED),
         (ArchiveSearch, 3.0, SEED + 1),
         (ModuleSearch, 10.0, SEED),
     ],
