@@ -1,6 +1,7 @@
 """Public Python API: its documentation runs, and is complete."""
 
 import doctest
+import inspect
 import io
 import os
 import re
@@ -31,6 +32,51 @@ def test_documented_methods_exist():
     assert len(names) > 20
     for name in names:
         assert getattr(api.Filesystem, name).__doc__, name
+
+
+PROMISED = {
+    api: """
+        BlockedCall ChangedWhileRead DamagedBlock DamagedItem DataExtent DirectoryEntry FileUse Filesystem INODE_BYTES
+        IndexedInode Inode InodeIndexType LIMIT_PRIO Link MountedVolume NotFound OfflineError QuotaOwner REACHED_PRIO
+        Rule ScoutfsError Statfs TREE_XATTR Total charged_bytes extra_metadata limit_rule limited_owner walk""",
+    api.Filesystem: """
+        acl close contents data_segments extents getxattr inode last_stable_seq links listxattr lookup open orphans
+        parent paths quota_rules read readdir readlink refresh resolve search_xattrs statfs totals walk_inodes
+        xattr_index xattrs""",
+    api.MountedVolume: """
+        add_quota_rule changes commit data_space delete_quota_rule describe describe_all extents fail_waiters indexed
+        open own_inode punch_offline quota_rules quota_version read release set_attributes set_hidden stage sync totals
+        uses waiters want_recall""",
+    api.Inode: "data_seq data_version flags ino meta_seq mode offline_blocks online_blocks proj size",
+    api.InodeIndexType: "DATA_SEQ META_SEQ",
+    api.Statfs: "free_data_blocks free_files",
+    api.DirectoryEntry: "ino name",
+    api.Visited: "inode path",
+    api.AclEntry: "perm tag",
+    api.Total: "count name total",
+}
+"""The names that the document shows.  Removing one breaks programs, and needs a line in the changelog."""
+
+
+@pytest.mark.parametrize("owner", PROMISED, ids=lambda owner: owner.__name__)
+def test_the_promised_names_exist(owner):
+    present = {*dir(owner), *inspect.get_annotations(owner)}
+    assert set(PROMISED[owner].split()) - present == set()
+
+
+def test_the_names_in_the_tables_of_the_document_are_promised():
+    rows = "".join(line for line in DOCUMENT.read_text().splitlines() if line.startswith("|"))
+    assert set(re.findall(r"`(\w+)[`(]", rows)) - set(" ".join(PROMISED.values()).split()) == set()
+
+
+def test_every_function_has_a_signature():
+    """Editors and `help` evaluate the annotations, in which a method can hide a module of the same name."""
+    public = [getattr(api, name) for name in api.__all__]
+    methods = [member for each in public if inspect.isclass(each) for member in vars(each).values()]
+    functions = list(filter(inspect.isfunction, public + methods))
+    assert api.Filesystem.quota_rules in functions
+    for function in functions:
+        assert inspect.signature(function) is not None
 
 
 def test_every_name_has_a_docstring():

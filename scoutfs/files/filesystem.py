@@ -5,7 +5,6 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import IO, Any, Self
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.files import quota_rules
 from scoutfs.files.data import extents as data
 from scoutfs.files.data.extent_map import ExtentMap
 from scoutfs.files.errors import DamagedItem, NoAttribute, NotADirectory, NotFound, TooManyLinks, WrongType
@@ -15,6 +14,7 @@ from scoutfs.files.items import NUMBER_MAX, key_of
 from scoutfs.files.namespace import directory, links
 from scoutfs.files.namespace.directory import DirectoryEntry, Listed
 from scoutfs.files.namespace.links import Link, read_target
+from scoutfs.files.quota_rules import Rule, read_rules
 from scoutfs.files.rebuild import rebuild
 from scoutfs.files.replayed import with_logs_replayed
 from scoutfs.files.unlocked_reads import ATTEMPTS, ChangedWhileRead, CurrentRoots, DataLocation, has_same_contents
@@ -391,9 +391,9 @@ class Filesystem:
         """
         return search.search_xattrs(self.forest.run, os.fsencode(name), first_ino, last_ino)
 
-    def quota_rules(self) -> Iterator[quota_rules.Rule]:
+    def quota_rules(self) -> Iterator[Rule]:
         """Yield all quota rules."""
-        return quota_rules.read_rules(self.forest)
+        return read_rules(self.forest)
 
     def may_be_older(self, ino: int) -> bool:
         """Return True if an inode's items may be missing or outdated because of the damaged blocks found so far."""
