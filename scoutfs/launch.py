@@ -10,6 +10,12 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from types import TracebackType
 
+_BRIEF = ("df", "statfs")
+"""Commands that scripts call often, and whose time is nearly all imports.  They import a module only when they use it.
+
+That covers the libraries too, where we cannot write `lazy`: construct loads a debugger, and with it asyncio.
+"""
+
 
 def start(module: str) -> int:
     """Import `module` and run its `main` with the arguments of the process; return the exit status."""
@@ -27,6 +33,8 @@ def _print_error(kind: type[BaseException], error: BaseException, traceback: Tra
 
 def scoutfs() -> int:
     """Run `scoutfs`."""
+    if sys.argv[1:2] and sys.argv[1] in _BRIEF:
+        sys.set_lazy_imports("all")
     return start("scoutfs.cli")
 
 

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from scoutfs import cli
+
 _LAUNCHER = "import sys; sys.path.insert(0, sys.argv[1]); from scoutfs.launch import start; sys.exit(start('slow'))"
 _KILL = "import os, signal\nos.kill(os.getpid(), signal.SIGINT)\n"
 
@@ -55,3 +57,16 @@ def test_all_commands_use_a_launcher() -> None:
         module, function = entry.split(":")
         assert module.endswith(".launch")
         assert callable(getattr(importlib.import_module(module), function))
+
+
+@pytest.mark.long
+def test_df_imports_no_event_loop(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    image = tmp_path / "image"
+    with image.open("wb") as file:
+        file.truncate(1 << 30)
+    assert cli.main(["mkfs", "-q", "-Q", "0,127.0.0.1,6000", str(image)]) == 0
+    assert cli.main(["df", str(image)]) == 0
+    script = "import sys; from scoutfs import launch; launch.scoutfs(); print(*sys.modules, file=sys.stderr)"
+    done = subprocess.run([sys.executable, "-c", script, "df", image], capture_output=True, text=True, timeout=60)
+    assert done.stdout == capsys.readouterr().out
+    assert {"construct", "trio", "asyncio", "ssl", "rich"}.intersection(done.stderr.split()) == {"construct"}
