@@ -13,14 +13,14 @@ import grp
 import os
 import re
 import signal
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import KW_ONLY, dataclass, field, replace
 from enum import IntFlag
-from types import MappingProxyType
 from typing import Any
 lazy import difflib
 
-from scoutfs.errors import ScoutfsError
+from scoutfs.errors import BadValue, ScoutfsError
+from scoutfs.host.amounts import parse_count, parse_milliseconds, parse_number, parse_size
 from scoutfs.quorum.timeouts import HEARTBEAT_TIMEOUT_DEFAULT_MS
 
 
@@ -94,8 +94,9 @@ class OptionDefinition:
         current = "not set" if present is None else self.currently.format(self.format(present))
         return f"{self.name}={self.format(wanted)}", current
 
-    def _invalid(self, text: str) -> OptionError:
-        return OptionError(f"invalid {self.name} value {_quoted(text)}: expected {self.allowed}")
+    def _invalid(self, text: str, reason: str = "") -> OptionError:
+        reason = f"; {reason}" if reason and _quoted(text) == f'"{text}"' else ""
+        return OptionError(f"invalid {self.name} value {_quoted(text)}: expected {self.allowed}{reason}")
 
 
 @dataclass(frozen=True)
@@ -103,12 +104,14 @@ class NumberOption(OptionDefinition):
     """A number from `low` to `high`, inclusive.
 
     writable: the option can be changed at run time through `.scoutfs/mount_options/`
+    read: the parser of the text, which raises BadValue
     """
 
     low: int
     high: int
     default: int
     writable: bool = True
+    read: Callable[[str], int] = parse_number
 
     def value_in(self, options: MountOptions) -> int:
         return options.numbers[self.name]
@@ -117,19 +120,14 @@ class NumberOption(OptionDefinition):
         return None if text is None else self.parse(text)
 
     def parse(self, text: str) -> int:
-        """Parse a decimal, hexadecimal (0x) or octal (leading 0) value and check its range.  Raises OptionError."""
-        if _NUMBER.fullmatch(text):
-            digits = text.lstrip("+")
-            if digits[:2] in ("0x", "0X"):
-                base = 16
-            elif digits[0] == "0" and len(digits) > 1:
-                base = 8
-            else:
-                base = 10
-            value = int(digits, base)
-            if self.low <= value <= self.high:
-                return value
-        raise self._invalid(text)
+        """Parse a value and check its range.  Raises OptionError."""
+        try:
+            value = self.read(text)
+        except BadValue as error:
+            raise self._invalid(text, str(error)) from error
+        if not self.low <= value <= self.high:
+            raise self._invalid(text)
+        return value
 
     @property
     def allowed(self) -> str:
@@ -206,10 +204,10 @@ class _Choice(OptionDefinition):
 
 
 class _TimeLimit(OptionDefinition):
-    """A number of seconds, or no limit if the option has no value."""
+    """A duration in seconds, or no limit if the option has no value."""
 
     def parse_item(self, name: str, text: str | None) -> float:
-        return float("inf" if text is None else NumberOption(name, 1, WAIT_SECONDS_MAX, 1).parse(text))
+        return float("inf" if text is None else NumberOption(name, 1, WAIT_SECONDS_MAX, 1, read=_seconds).parse(text))
 
 
 class _Signal(OptionDefinition):
@@ -232,7 +230,7 @@ class _Group(OptionDefinition):
     """The name or number of a group.  The value is the group ID."""
 
     def parse(self, text: str) -> int:
-        if _NUMBER.fullmatch(text):
+        if re.fullmatch(r"\+?(0[xX][0-9a-fA-F]+|[0-9]+)", text):
             return NumberOption(self.name, 0, 2**32 - 2, 0).parse(text)
         try:
             return grp.getgrnam(text).gr_gid
@@ -249,8 +247,17 @@ class _MetadataDevice(OptionDefinition):
         return f"{self.name}={wanted}", present or "a volume on one device"
 
 
-# As in the kernel, the number of digits is limited, here to several times what a 64-bit value needs.
-_NUMBER = re.compile(r"\+?(0[xX][0-9a-fA-F]{1,40}|0[0-7]{0,60}|[1-9][0-9]{0,60})", re.ASCII)
+def _milliseconds(text: str) -> int:
+    return parse_milliseconds(text, "ms")
+
+
+def _seconds(text: str) -> int:
+    return -(-parse_milliseconds(text, "s") // 1000)  # rounded up
+
+
+def _mebibytes(text: str) -> int:
+    return -(-parse_size(text, 1 << 20) >> 20)  # rounded up, because 0 selects the default
+
 
 MAX_INT = 2**31 - 1
 
@@ -262,17 +269,19 @@ WAIT_SECONDS_MAX = 31 * 24 * 3600
 OPTIONS: tuple[OptionDefinition, ...] = (
     NumberOption("data_prealloc_blocks", 1, 2**52 - 1, 2048),
     NumberOption("data_prealloc_contig_only", 0, 1, 1),
-    NumberOption("evict_timeout_ms", 5000, 3_600_000, 30_000, shown=False),
-    NumberOption("ino_alloc_per_lock", 1, 1024, 1024),
-    NumberOption("lock_idle_count", 32, 100_000, 10_000, shown=False),
-    NumberOption("log_merge_wait_timeout_ms", 100, 60_000, 500, shown=False),
+    NumberOption("evict_timeout_ms", 5000, 3_600_000, 30_000, shown=False, read=_milliseconds),
+    NumberOption("ino_alloc_per_lock", 1, 1024, 1024, read=parse_count),
+    NumberOption("lock_idle_count", 32, 100_000, 10_000, shown=False, read=parse_count),
+    NumberOption("log_merge_wait_timeout_ms", 100, 60_000, 500, shown=False, read=_milliseconds),
     # Each cached leaf is a memory mapping, and by default Linux allows a process only 65,530 separate ones.
-    NumberOption("metadata_cache_mb", 0, 4096, 0, shown=False),
-    NumberOption("orphan_scan_delay_ms", 100, 60_000, 10_000, once=True),
-    NumberOption("quorum_heartbeat_timeout_ms", 2000, 60_000, HEARTBEAT_TIMEOUT_DEFAULT_MS, shown=False),
+    NumberOption("metadata_cache_mb", 0, 4096, 0, shown=False, read=_mebibytes),
+    NumberOption("orphan_scan_delay_ms", 100, 60_000, 10_000, once=True, read=_milliseconds),
+    NumberOption(
+        "quorum_heartbeat_timeout_ms", 2000, 60_000, HEARTBEAT_TIMEOUT_DEFAULT_MS, shown=False, read=_milliseconds
+    ),
     _Slot("quorum_slot_nr", 0, 14, NOT_A_MEMBER, writable=False, fixed=False, once=True),
     # The kernel module accepts 3001 and up, but its connections do not work with less than 4000.
-    NumberOption("tcp_keepalive_timeout_ms", 4000, MAX_INT, 24_000, writable=False),
+    NumberOption("tcp_keepalive_timeout_ms", 4000, MAX_INT, 24_000, writable=False, read=_milliseconds),
     _Negatable("acl"),
     _Negatable("allow_other", shown=False),
     _Switch("local_lock"),
@@ -297,16 +306,14 @@ OPTIONS: tuple[OptionDefinition, ...] = (
 )
 """All ScoutFS options."""
 
-_BY_NAME: Mapping[str, OptionDefinition] = MappingProxyType(
-    {name: option for option in OPTIONS for name in option.names}
-)
+_BY_NAME: Mapping[str, OptionDefinition] = frozendict({name: option for option in OPTIONS for name in option.names})
 
-NUMBERS: Mapping[str, NumberOption] = MappingProxyType(
+NUMBERS: Mapping[str, NumberOption] = frozendict(
     {option.name: option for option in OPTIONS if isinstance(option, NumberOption)}
 )
 """The numeric options by name.  The kernel module has all except `evict_timeout_ms` and `metadata_cache_mb`."""
 
-COMPACT_DELAY = NumberOption("compact_delay_ms", 1000, 60_000, 10_000)
+COMPACT_DELAY = NumberOption("compact_delay_ms", 1000, 60_000, 10_000, read=_milliseconds)
 """Definition of the control file `srch/compact_delay_ms`, which is not a mount option but is parsed like one."""
 
 
@@ -332,7 +339,7 @@ _ALWAYS = MountFlag.RELATIME
 """Flags set on every mount.  NOATIME overrides this one, and a remount with neither would keep `noatime`."""
 
 # option -> (flags it sets, flags it clears)
-_FLAGS: Mapping[str, tuple[MountFlag, MountFlag]] = MappingProxyType(
+_FLAGS: Mapping[str, tuple[MountFlag, MountFlag]] = frozendict(
     {
         "ro": (MountFlag.RDONLY, MountFlag.NONE),
         "rw": (MountFlag.NONE, MountFlag.RDONLY),
@@ -376,7 +383,7 @@ _RECORDED_WITH_VALUE = ("x-", "X-", "user=", "comment=", "uhelper=", "helper=")
 _SHOWN_BY_KERNEL = frozenset({"user_id", "group_id", "max_read", "blksize"})
 _SECURITY = ("context", "fscontext", "defcontext", "rootcontext")
 
-_HINTS: Mapping[str, str] = MappingProxyType(
+_HINTS: Mapping[str, str] = frozendict(
     {
         "loop": "an image file can be mounted as it is, and all mounts of it must use one device",
         "offset": "create a loop device for that part of the file with losetup, and mount it",
@@ -412,7 +419,7 @@ class MountOptions:
     """
 
     numbers: Mapping[str, int] = field(
-        default_factory=lambda: MappingProxyType({name: option.default for name, option in NUMBERS.items()})
+        default_factory=lambda: frozendict({name: option.default for name, option in NUMBERS.items()})
     )
     finds_slot: bool = False
     acl: bool = True
@@ -457,7 +464,7 @@ class MountOptions:
 
     def with_slot(self, slot: int) -> MountOptions:
         """Return a copy with the quorum slot set to `slot`, for example once `quorum_slot_nr=auto` is resolved."""
-        return replace(self, numbers=MappingProxyType({**self.numbers, "quorum_slot_nr": slot}))
+        return replace(self, numbers=frozendict({**self.numbers, "quorum_slot_nr": slot}))
 
 
 def parse_options(text: str, *, sloppy: bool = False) -> MountOptions:
@@ -499,7 +506,7 @@ def parse_options(text: str, *, sloppy: bool = False) -> MountOptions:
         elif not (sloppy or (is_remount and name in _SHOWN_BY_KERNEL)):
             raise _unknown(item)
         given.add(name)
-    numbers = MappingProxyType({name: values.pop(name, option.default) for name, option in NUMBERS.items()})
+    numbers = frozendict({name: values.pop(name, option.default) for name, option in NUMBERS.items()})
     return MountOptions(numbers=numbers, flags=flags, security=tuple(security), recorded=tuple(recorded), **values)
 
 

@@ -9,15 +9,15 @@ import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from types import MappingProxyType
 lazy import difflib
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.host.standard_streams import open_missing_streams
 from scoutfs.tools.arguments import expand_devices, output_lost, version
 from scoutfs.tools.commands import COMMANDS, Subcommand, full_help, short_help
+lazy from scoutfs.format.block import FormatError
 
-_OTHER_WORDS: Mapping[str, str] = MappingProxyType(
+_OTHER_WORDS: Mapping[str, str] = frozendict(
     {
         "mount": "mount -t scoutfs",
         "umount": "umount",
@@ -101,9 +101,6 @@ def _unknown_command(name: str) -> str:
 
 def _run(command: Subcommand, arguments: list[str]) -> int:
     """Run a command, and turn an error or an interrupt into an exit status."""
-    # Imported here, because it would delay --help and --version.
-    from scoutfs.format.block import FormatError
-
     if command.devices:
         arguments = expand_devices(arguments, command.devices, ambiguous=command.is_ambiguous)
     try:

@@ -23,3 +23,7 @@ class ScoutfsError(Exception):
 
 class UsageError(Exception):
     """The command line is invalid."""
+
+
+class BadValue(UsageError):
+    """A value that a person has typed is invalid or ambiguous."""

@@ -12,9 +12,7 @@ import pytest
 from scoutfs import cli
 from scoutfs.mount.commands.mount import parse_command_line
 from scoutfs.mount.options import parse_options
-from scoutfs.tools import fsck
 from scoutfs.tools.arguments import expand_devices
-from scoutfs.tools.offline import change_format_version, change_quorum_config, mkfs, prepare_empty_data_device
 
 ROOT = Path(__file__).parents[1]
 SLOT = "0,127.0.0.1,6000"
@@ -85,8 +83,6 @@ def accepts(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[[str], 
     monkeypatch.chdir(tmp_path)
     for name in ("parse_args", "parse_intermixed_args"):
         monkeypatch.setattr(argparse.ArgumentParser, name, stop_after(getattr(argparse.ArgumentParser, name)))
-    for module in (fsck, mkfs, change_format_version, change_quorum_config, prepare_empty_data_device):
-        monkeypatch.setattr(module, "_parse", stop_after(module._parse))
     return accepts
 
 

@@ -3,49 +3,36 @@
 The command line is parsed before the slow imports, so that usage errors are reported immediately.
 """
 
+import argparse
 import gc
-import getopt
 import os
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
-from scoutfs.errors import ScoutfsError, UsageError
+from scoutfs.errors import ScoutfsError
 from scoutfs.host.mount_table import FUSE_TYPES, mounted_at
 from scoutfs.host.paths import absolute
 from scoutfs.host.standard_streams import open_missing_streams
-from scoutfs.mount.commands.usage import handle_help_or_version
 from scoutfs.mount.host.daemonize import ExitCode, ForegroundReadiness, Readiness, run_in_background
 from scoutfs.mount.options import MountFlag, MountOptions, parse_options, split_options
+from scoutfs.tools.arguments import output_lost
+from scoutfs.tools.parser import CommandParser
 
 PROGRAM = "mount.scoutfs"
 
-USAGE = """\
-usage: mount.scoutfs [-sfnvrw] [-N NAMESPACE] [--foreground] [-o OPTIONS] [-m META] DEVICE DIRECTORY
-
-Mount a ScoutFS volume.  DEVICE is its data device, or its only one; image files work too.
-
-  -o OPTIONS       comma-separated, may be repeated:
-                     metadev_path=PATH      the metadata device, if the volume has two devices
-                     quorum_slot_nr=N       join as the member for quorum slot N; the default is a client
-                     quorum_slot_nr=auto    take the slot that has this host's address, if there is one
-                     quorum_slot_nr=none    join as a client; a remount can change the role
-                     key_file=FILE          use this key instead of the volume's, see `scoutfs key --help`
-                     wait[=SECONDS]         return when the filesystem is usable, fail if that takes longer
-                     foreground             stay in the foreground and log to standard error
-                     log=FILE               write the log to a file instead of syslog
-                     fence=local|agent      fence nodes on this host directly (default), or leave it to an agent
-                   and more, see mount.scoutfs(8)
-  -f, --fake       check everything, but do not mount
-  -s               ignore unknown options
-  -n, --no-mtab    do not record the options for mount(8)
-  -v, --verbose    print each step
-  -m META          like -o metadev_path=META
-  -r, -w           like -o ro, -o rw
-  -N NAMESPACE     mount in another mount namespace: a PID or a path
-  --foreground     like -o foreground
-  -h, --help       show this help
-  -V, --version    show the version
+_USAGE = "%(prog)s [-sfnvrw] [-N NAMESPACE] [--foreground] [-o OPTIONS] [-m META] DEVICE DIRECTORY"
+_EPILOG = """\
+mount options, with more in mount.scoutfs(8):
+  metadev_path=PATH      the metadata device, if the volume has two devices
+  quorum_slot_nr=N       join as the member for quorum slot N; the default is a client
+  quorum_slot_nr=auto    take the slot that has this host's address, if there is one
+  quorum_slot_nr=none    join as a client; a remount can change the role
+  key_file=FILE          use this key instead of the volume's, see `scoutfs key --help`
+  wait[=DURATION]        return when the filesystem is usable, fail if that takes longer
+  foreground             stay in the foreground and log to standard error
+  log=FILE               write the log to a file instead of syslog
+  fence=local|agent      fence nodes on this host directly (default), or leave it to an agent
 
 examples:
   mount.scoutfs -o quorum_slot_nr=0 /dev/lun /mnt/scoutfs
@@ -78,26 +65,15 @@ class CommandLine:
     namespace: str | None = None
 
 
-@dataclass
-class _Collected:
-    """The options seen so far while a command line is being parsed."""
-
-    options: list[str] = field(default_factory=list)
-    flags: set[str] = field(default_factory=set)
-    namespace: str | None = None
-
-
 def main(argv: Sequence[str] | None = None) -> int:
     """Run `mount.scoutfs` with the arguments `argv` (default: `sys.argv`).  Return a mount(8) exit status."""
     open_missing_streams()
-    arguments = list(sys.argv[1:] if argv is None else argv)
-    informed = handle_help_or_version(PROGRAM, USAGE, arguments)
-    if informed is not None:
-        return informed
     try:
-        line = parse_command_line(arguments)
-    except UsageError as error:
-        print(f"{PROGRAM}: {error}\n{PROGRAM}: see mount.scoutfs --help", file=sys.stderr)
+        line = parse_command_line(sys.argv[1:] if argv is None else argv)
+    except SystemExit as end:
+        return int(end.code or 0)
+    except OSError as error:
+        output_lost(PROGRAM, error)
         return ExitCode.USAGE
     try:
         if "remount" in split_options(line.options):
@@ -121,53 +97,30 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def parse_command_line(arguments: Sequence[str]) -> CommandLine:
-    """Parse the arguments of `mount.scoutfs`.  Options may follow the operands.  Raises UsageError."""
-    try:
-        pairs, words = getopt.gnu_getopt(
-            list(arguments),
-            "o:m:fsnvrwN:t:",
-            ["fake", "no-mtab", "verbose", "foreground", "read-only", "rw", "options="],
-        )
-    except getopt.GetoptError as error:
-        raise UsageError(error.msg) from error
-    collected = _Collected()
-    for option, value in pairs:
-        match option:
-            case "-o" | "--options":
-                collected.options.append(value)
-            case "-m":
-                collected.options.append(f'metadev_path="{value}"')
-            case "-r" | "--read-only":
-                collected.options.append("ro")
-            case "-w" | "--rw":
-                collected.options.append("rw")
-            case "--foreground":
-                collected.options.append("foreground")
-            case "-N":
-                collected.namespace = value
-            case "-t":
-                _check_type(value)
-            case _:
-                collected.flags.add(option.lstrip("-")[0])
-    if len(words) != 2:
-        raise UsageError(f"expected a device and a directory, but got {len(words)} arguments")
-    source, directory = words
-    return CommandLine(
-        source=source,
-        directory=directory,
-        options=",".join(collected.options),
-        fake="f" in collected.flags,
-        sloppy="s" in collected.flags,
-        verbose="v" in collected.flags,
-        record="n" not in collected.flags,
-        namespace=collected.namespace,
-    )
-
-
-def _check_type(kind: str) -> None:
+    """Parse the arguments of `mount.scoutfs`.  Exits after a usage error, --help or --version."""
+    description = "Mount a ScoutFS volume."
+    parser = CommandParser(PROGRAM, usage=_USAGE, description=description, epilog=_EPILOG, usage_status=ExitCode.USAGE)
+    parser.add_version("-V", "--version", prefix=f"{PROGRAM} from ")
+    add = parser.add_argument
+    add("source", metavar="DEVICE", help="data device of the volume, or its only one; image files work too")
+    add("directory", metavar="DIRECTORY", help="mount point")
+    add("-o", "--options", action="append", default=[], help="mount options, separated by commas; may be repeated")
+    metadev = 'metadev_path="{}"'.format
+    add("-m", dest="options", metavar="META", action="append", type=metadev, help="like -o metadev_path=META")
+    for names, option in (["-r", "--read-only"], "ro"), (["-w", "--rw"], "rw"), (["--foreground"], "foreground"):
+        add(*names, dest="options", action="append_const", const=option, help=f"like -o {option}")
+    add("-f", "--fake", action="store_true", help="check everything, but do not mount")
+    add("-s", dest="sloppy", action="store_true", help="ignore unknown options")
+    add("-n", "--no-mtab", action="store_true", help="do not record the options for mount(8)")
+    add("-v", "--verbose", action="store_true", help="print each step")
+    add("-N", dest="namespace", help="mount in another mount namespace: a PID or a path")
     # mount(8) passes the type if it contains a dot
-    if kind not in ("scoutfs", *FUSE_TYPES):
-        raise UsageError(f"-t {kind}: this command mounts only scoutfs")
+    add("-t", choices=("scoutfs", *FUSE_TYPES), help=argparse.SUPPRESS)
+    args = parser.parse(arguments)
+    options = ",".join(args.options)
+    return CommandLine(
+        args.source, args.directory, options, args.fake, args.sloppy, args.verbose, not args.no_mtab, args.namespace
+    )
 
 
 def _mount(line: CommandLine, options: MountOptions) -> int:

@@ -4,9 +4,9 @@ The kernel detaches a FUSE filesystem immediately, but this command does not ret
 it has sent its farewell, stopped its server and closed its devices, and its processes have exited (spec 02 §1.3).
 """
 
+import argparse
 import contextlib
 import errno
-import getopt
 import os
 import shlex
 import sys
@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from scoutfs.errors import ScoutfsError, UsageError
+from scoutfs.errors import ScoutfsError
 from scoutfs.host.mount_table import FUSE_TYPES, MountEntry, mount_table, mounted_at
 from scoutfs.host.paths import absolute
 from scoutfs.host.standard_streams import open_missing_streams
@@ -24,29 +24,20 @@ from scoutfs.host.threads import NoThread, start_thread
 from scoutfs.host.waiting import within
 from scoutfs.mount.commands import kernel_module
 from scoutfs.mount.commands.mount_process import ANSWER_TIMEOUT, MountProcess, live_records, registered, registered_pids
-from scoutfs.mount.commands.usage import handle_help_or_version
 from scoutfs.mount.host import syscalls, utab
 from scoutfs.mount.host.daemonize import ExitCode
 from scoutfs.mount.options import MountFlag
 from scoutfs.mount.session.guardian import abort_killed_nodes
+from scoutfs.tools.arguments import output_lost
+from scoutfs.tools.parser import CommandParser
 
 PROGRAM = "umount.scoutfs"
 
-USAGE = """\
-usage: umount.scoutfs [-flnrv] DIRECTORY...
-
+_DESCRIPTION = """\
 Unmount ScoutFS volumes and wait until the nodes have left their clusters.  Nodes can leave in any order, but need a
 member to commit their changes.  A node that has to wait prints the reason.  If the command is interrupted, the mount
-processes continue in the background; run the same command again to wait for them, or with -f to kill them.
-
-  -f, --force      shut down immediately; the node writes nothing more, and the cluster must fence it
-  -l, --lazy       detach the directory immediately; the node leaves once the mount is no longer in use
-  -r, --read-only  if the directory is in use, make it read-only
-  -n, --no-mtab    accepted and ignored
-  -v, --verbose    print each step
-  -h, --help       show this help
-  -V, --version    show the version
-
+processes continue in the background; run the same command again to wait for them, or with -f to kill them."""
+_EPILOG = """\
 examples:
   umount.scoutfs /mnt/scoutfs
   umount.scoutfs /mnt/a /mnt/b /mnt/c      # first those without a quorum slot, then the members
@@ -85,14 +76,12 @@ class UmountCommandLine:
 def main(argv: Sequence[str] | None = None) -> int:
     """Run `umount.scoutfs` with the arguments `argv` (default: `sys.argv`).  Return a umount(8) exit status."""
     open_missing_streams()
-    arguments = list(sys.argv[1:] if argv is None else argv)
-    informed = handle_help_or_version(PROGRAM, USAGE, arguments)
-    if informed is not None:
-        return informed
     try:
-        line = parse_command_line(arguments)
-    except UsageError as error:
-        print(f"{PROGRAM}: {error}\n{PROGRAM}: see umount.scoutfs --help", file=sys.stderr)
+        line = parse_command_line(sys.argv[1:] if argv is None else argv)
+    except SystemExit as end:
+        return int(end.code or 0)
+    except OSError as error:
+        output_lost(PROGRAM, error)
         return ExitCode.USAGE
     try:
         if line.namespace is not None:
@@ -104,25 +93,24 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def parse_command_line(arguments: Sequence[str]) -> UmountCommandLine:
-    """Parse the arguments of `umount.scoutfs`.  Options may follow the directories.  Raises UsageError."""
-    try:
-        pairs, words = getopt.gnu_getopt(
-            list(arguments), "flnrvt:N:", ["force", "lazy", "no-mtab", "read-only", "verbose"]
-        )
-    except getopt.GetoptError as error:
-        raise UsageError(error.msg) from error
-    flags = {name.lstrip("-")[0] for name, _ in pairs}
-    if not words:
-        raise UsageError("no directory was given")
-    namespace = next((value for name, value in pairs if name == "-N"), None)
-    return UmountCommandLine(
-        targets=tuple(dict.fromkeys(words)),
-        force="f" in flags,
-        lazy="l" in flags,
-        read_only="r" in flags,
-        verbose="v" in flags,
-        namespace=namespace,
-    )
+    """Parse the arguments of `umount.scoutfs`.  Exits after a usage error, --help or --version."""
+    parser = CommandParser(PROGRAM, description=_DESCRIPTION, epilog=_EPILOG, usage_status=ExitCode.USAGE)
+    parser.add_version("-V", "--version", prefix=f"{PROGRAM} from ")
+    parser.add_argument("targets", metavar="DIRECTORY", nargs="+", help="mount point")
+    for letter, name, text in (
+        ("f", "force", "shut down immediately; the node writes nothing more, and the cluster must fence it"),
+        ("l", "lazy", "detach the directory immediately; the node leaves once the mount is no longer in use"),
+        ("r", "read-only", "if the directory is in use, make it read-only"),
+        ("n", "no-mtab", "accepted and ignored"),
+        ("v", "verbose", "print each step"),
+    ):
+        parser.add_argument(f"-{letter}", f"--{name}", action="store_true", help=text)
+    # umount(8) passes these
+    parser.add_argument("-N", dest="namespace", help=argparse.SUPPRESS)
+    parser.add_argument("-t", help=argparse.SUPPRESS)
+    args = parser.parse(arguments)
+    targets = tuple(dict.fromkeys(args.targets))
+    return UmountCommandLine(targets, args.force, args.lazy, args.read_only, args.verbose, args.namespace)
 
 
 def _unmount_all(line: UmountCommandLine) -> int:

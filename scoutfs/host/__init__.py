@@ -14,5 +14,6 @@ The modules:
     sockets, lines                     Unix sockets, and the messages sent over them
     standard_streams, background_log   standard streams, and a log that never blocks
     quoting, sizes                     file names and byte counts in messages
+    amounts                            the counts, sizes, percentages and durations that people type
     sorter                             external sort
 """

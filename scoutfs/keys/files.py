@@ -21,7 +21,7 @@ def read_key_file(path: str) -> KeyRing:
         # O_NONBLOCK keeps the open from hanging if the path is a FIFO.
         with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK)) as file:
             _check_access(path, os.fstat(file.fileno()))
-            return KeyRing.parse(file.read(TEXT_MAX).decode("ascii", "replace"))
+            return KeyRing.parse(file.read(TEXT_MAX).decode("utf-8-sig", "replace"))
     except OSError as error:
         raise KeyRefused(f"key file {path}: {error.strerror}: copy it from another host of the volume") from error
     except KeyRefused as error:

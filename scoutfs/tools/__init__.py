@@ -15,9 +15,10 @@ The modules:
     fenced                         the fence daemon
     fence_table, fence_agents      its table of hosts, and the agents that switch them off
 
-    parser, arguments              the shared parser, and one that imitates the kernel module's tool
+    parser, arguments              the shared parser, and errors in the style of the kernel module's tool
     contention                     the paths for whose cluster locks hosts compete
     host_names, quorum_slots       addresses and slots on the command line
+    times, path_lists              points in time, and lists of paths
     wrong_paths                    errors for a device given in place of a mount, or the reverse
     json_output, progress          JSON and progress bars in the output
 """

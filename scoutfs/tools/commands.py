@@ -5,7 +5,6 @@ and give it a row in `GROUPS`.  This module imports none of them, so that `scout
 """
 
 from collections.abc import Mapping
-from types import MappingProxyType
 from typing import NamedTuple
 
 
@@ -32,7 +31,7 @@ class Subcommand(NamedTuple):
         return self.module.rpartition(".")[2].replace("_", "-")
 
 
-GROUPS: Mapping[str, tuple[Subcommand, ...]] = MappingProxyType(
+GROUPS: Mapping[str, tuple[Subcommand, ...]] = frozendict(
     {
         "Create and change volumes": (
             Subcommand("offline.mkfs", "create a volume on one or two devices"),
@@ -208,7 +207,7 @@ GROUPS: Mapping[str, tuple[Subcommand, ...]] = MappingProxyType(
 )
 """All commands, under the headings of `scoutfs help --all`."""
 
-COMMANDS: Mapping[str, Subcommand] = MappingProxyType(
+COMMANDS: Mapping[str, Subcommand] = frozendict(
     {command.name: command for group in GROUPS.values() for command in group}
 )
 """All commands by name."""

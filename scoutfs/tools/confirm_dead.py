@@ -6,13 +6,12 @@ import re
 import sys
 from collections.abc import Collection, Sequence
 
-from scoutfs.errors import ScoutfsError
+from scoutfs.errors import BadValue, ScoutfsError
 from scoutfs.fencing.registration import HostIdentity, NodeRecord, live_mounts
 from scoutfs.host.paths import absolute, mounts_directory
 from scoutfs.storage import Device, DeviceError, Sharing
 from scoutfs.storage.confirmations import confirm
-from scoutfs.tools.arguments import BadValue
-from scoutfs.tools.host_names import is_name, literal_address, resolve
+from scoutfs.tools.host_names import address_advice, is_name, literal_address, resolve
 from scoutfs.tools.json_output import json_id, json_line, json_name
 from scoutfs.tools.offline.super_blocks import read_meta_super
 from scoutfs.tools.parser import CommandParser, Omitted
@@ -141,5 +140,7 @@ def _node(text: str) -> int | str:
     if re.fullmatch("[0-9a-fA-F]{16}", text):
         return int(text, 16)
     if not is_name(text) and not literal_address(text):
-        raise argparse.ArgumentTypeError(f"'{text}' is neither 16 hexadecimal digits, an IP address nor a host name")
+        advice = address_advice(text)
+        text = f"'{text}' is neither 16 hexadecimal digits, an IP address nor a host name"
+        raise BadValue(f"{text}: {advice}" if advice else text)
     return text

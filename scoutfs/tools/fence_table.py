@@ -11,8 +11,8 @@ import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from scoutfs.tools.arguments import BadValue
-from scoutfs.tools.host_names import literal_address
+from scoutfs.errors import BadValue
+from scoutfs.tools.host_names import address_advice, literal_address
 
 SSH = "ssh"
 """The name in place of an agent for a line that asks the host whether it still has the mount."""
@@ -96,7 +96,8 @@ def canonical(text: str) -> str:
     """Return the one spelling of an IP address in which rows and requests are compared.  Raises BadValue."""
     address = literal_address(text)
     if address is None:
-        raise BadValue("it does not begin with an IP address: names are not looked up, and a comment begins with #")
+        advice = address_advice(text) or "names are not looked up, and a comment begins with #"
+        raise BadValue(f"it does not begin with an IP address: {advice}")
     return str(getattr(ipaddress.ip_address(address), "ipv4_mapped", None) or address)
 
 

@@ -9,7 +9,6 @@ import contextlib
 import errno
 import filecmp
 import ipaddress
-import math
 import os
 import re
 import signal
@@ -26,9 +25,10 @@ from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
-from scoutfs.errors import ScoutfsError
+from scoutfs.errors import BadValue, ScoutfsError
 from scoutfs.fencing.daemon import address_file, announce
 from scoutfs.format.block import FormatError
+from scoutfs.host.amounts import parse_seconds
 from scoutfs.host.background_log import never_blocking
 from scoutfs.host.paths import run_directory, walked_once
 from scoutfs.host.standard_streams import open_missing_streams
@@ -38,7 +38,6 @@ from scoutfs.metadata.btree import Btree, Root
 from scoutfs.metadata.mounts import NO_ADDRESS, node_addresses
 from scoutfs.storage import Device
 from scoutfs.storage.confirmations import confirm
-from scoutfs.tools.arguments import BadValue
 from scoutfs.tools.fence_agents import FAILOVER_TIME, FenceTable
 from scoutfs.tools.fence_table import canonical
 from scoutfs.tools.host_names import resolve
@@ -178,11 +177,9 @@ def load_config(path: str) -> Config:
     variables, environment, unknown_line = _source(path)
     given = variables.get(_PREFIX + "DELAY") or f"{DELAY:g}"
     try:
-        delay = float(given)
-    except ValueError:
-        delay = math.nan
-    if not 0 < delay <= 3600:
-        raise ScoutfsError(f"{path}: SCOUTFS_FENCED_DELAY={given} is not a number of seconds from 0 to 3600")
+        delay = parse_seconds(given, most=3600)
+    except BadValue as error:
+        raise ScoutfsError(f"{path}: SCOUTFS_FENCED_DELAY={given} is not a valid interval: {error}") from error
     command = variables.get(_PREFIX + "RUN", "")
     if not command:
         raise ScoutfsError(f"{path}: SCOUTFS_FENCED_RUN is not set: it must be the path of the fence command")

@@ -9,9 +9,9 @@ import socket
 import sys
 from collections.abc import Iterable, Sequence
 
+from scoutfs.errors import BadValue
 from scoutfs.host.addresses import family_of
 from scoutfs.quorum.slots import address_fault
-from scoutfs.tools.arguments import BadValue
 
 _NAME = re.compile(r"([\w-]+\.)*(?!(0x[0-9a-f]*|[0-9]+)\.?$)[\w-]+\.?", re.ASCII | re.IGNORECASE)
 """The syntax of a host name.  The last label must not be numeric, so that a mistyped address is never looked up."""
@@ -37,6 +37,26 @@ def literal_address(text: str) -> str | None:
         return None
 
 
+def address_advice(text: str) -> str:
+    """Return how to write an IPv4 address that has leading zeros or lacks a part, or "" for any other text.
+
+    inet_aton(3), and so most programs, would take 10.9.0.010 for 10.9.0.8, and 10.9.1 for 10.9.0.1.
+    """
+    if not re.fullmatch(r"[0-9]{1,4}(\.[0-9]{1,4}){1,3}", text) or literal_address(text):
+        return ""
+    if plain := literal_address(".".join(str(int(part)) for part in text.split("."))):
+        return f"a leading 0 can mean octal, so write {plain}"
+    return "write four numbers up to 255, as in 192.168.1.1"
+
+
+def check_url(text: str) -> str:
+    """Return a URL unchanged.  Raises BadValue if the resolver would misread its address; see `address_advice`."""
+    host = re.match(r"\w+://(?:[^/@]*@)?([^/:]*)", text)
+    if host and (advice := address_advice(host[1])):
+        raise BadValue(f"invalid address '{host[1]}': {advice}")
+    return text
+
+
 def split_port(text: str) -> tuple[str, str | None]:
     """Split HOST, HOST:PORT, IPV6, [IPV6] or [IPV6]:PORT into (host, port or None), without validating either."""
     host, colon, port = text.rpartition(":")
@@ -58,7 +78,8 @@ def addresses_of(host: str) -> list[str]:
     if address := literal_address(host):
         return [address]
     if not is_name(host):
-        raise BadValue(f"'{host}' is neither an IP address nor a host name")
+        advice = address_advice(host)
+        raise BadValue(f"'{host}' is neither an IP address nor a host name" + (advice and f": {advice}"))
     try:
         answers = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:

@@ -8,15 +8,15 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from scoutfs.errors import ScoutfsError
+from scoutfs.errors import BadValue, ScoutfsError
 from scoutfs.format.block import QUORUM_MAX_SLOTS
 from scoutfs.format.mark import MemberFeature
 from scoutfs.format.quorum import QuorumConfig, SlotAddress
+from scoutfs.host.amounts import parse_number, parse_seconds
 from scoutfs.host.paths import file_type
 from scoutfs.member.orders import TIMEOUT_DEFAULT, Order, Verb, send_order
 from scoutfs.quorum.overview import Overview
 from scoutfs.quorum.slots import check_slots, usable_slots
-from scoutfs.tools.arguments import BadValue
 from scoutfs.tools.json_output import json_id, json_line
 from scoutfs.tools.parser import CommandParser, Omitted
 from scoutfs.tools.quorum.control import NAME
@@ -206,9 +206,10 @@ def _used_slot(report: StatusReport, word: str) -> int:
 
 
 def _slot_number(word: str) -> int:
-    if not (word.isascii() and word.isdigit() and int(word) < QUORUM_MAX_SLOTS):
-        raise BadValue(f"'{word}' is not a slot number")
-    return int(word)
+    try:
+        return parse_number(word, most=QUORUM_MAX_SLOTS - 1)
+    except BadValue as error:
+        raise BadValue(f"'{word}' is not a slot number: {error}") from error
 
 
 def _print(report: StatusReport, added: int | None, *, as_json: bool) -> None:
@@ -273,8 +274,8 @@ def _parser() -> CommandParser:
         if name == "take-over":
             action.add_argument("--keep-slots", action="store_true", help="keep the slots: their hosts will return")
         if name != "list":
-            text = f"seconds to wait, for example for a fence; {TIMEOUT_DEFAULT:g} by default"
-            action.add_argument("--timeout", metavar="SECONDS", type=_seconds, default=TIMEOUT_DEFAULT, help=text)
+            text = f"time to wait, for example for a fence; {TIMEOUT_DEFAULT:g}s by default"
+            action.add_argument("--timeout", metavar="DURATION", type=parse_seconds, default=TIMEOUT_DEFAULT, help=text)
     return parser
 
 
@@ -282,9 +283,3 @@ def _rid(text: str) -> int:
     if not re.fullmatch("[0-9a-fA-F]{16}", text):
         raise argparse.ArgumentTypeError(f"'{text}' is not a rid of 16 hexadecimal digits")
     return int(text, 16)
-
-
-def _seconds(text: str) -> float:
-    if not text.replace(".", "", 1).isdecimal() or not 0 < float(text) <= 86400:
-        raise argparse.ArgumentTypeError(f"'{text}' is not a number of seconds up to 86400")
-    return float(text)

@@ -1,7 +1,7 @@
-"""The argparse parser that all `scoutfs` commands share, and the one definition of their mount argument.
+"""The argparse parser that all programs share, and the one definition of their mount argument.
 
 A command names its mount or volume either with `-p DIR` or with a plain operand `DIR`; see `CommandParser.add_mount`.
-The commands that must reproduce the messages of the kernel module's tools use `scoutfs.tools.arguments.scan` instead.
+The `type` of an argument may raise `BadValue`, as those in `scoutfs.host.amounts` do.
 """
 
 import argparse
@@ -13,13 +13,11 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, NoReturn
 
-from scoutfs.tools.arguments import EXIT_USAGE
-from scoutfs.tools.wrong_paths import refuse_device
+from scoutfs.errors import BadValue
+from scoutfs.tools.arguments import EXIT_USAGE, usage_message, version
+lazy from scoutfs.tools.wrong_paths import refuse_device
 
 _NEGATIVE_NUMBER = re.compile(r"-[0-9]")
-
-_NO_OPTION = "\0"
-"""A prefix that makes argparse treat a word as a value even if it begins with a dash.  No real argument contains it."""
 
 
 class Omitted(Enum):
@@ -45,15 +43,31 @@ class _MountArgument:
     is_repeated: bool
 
 
+class _Formatter(argparse.RawDescriptionHelpFormatter):
+    """Formatter for the width of the descriptions.  Asking for that of the terminal would slow down every command."""
+
+    def __init__(self, prog: str) -> None:
+        super().__init__(prog, max_help_position=32, width=104)
+
+
+class _Print(argparse.Action):
+    """An option that prints the result of the function `const`, and exits."""
+
+    def __call__(self, parser: argparse.ArgumentParser, *_: object, **__: object) -> NoReturn:
+        print(self.const(), flush=True)
+        parser.exit()
+
+
 class CommandParser(argparse.ArgumentParser):
-    """Parser of a command.  It exits with status 64 and a pointer to --help if the command line is wrong.
+    """Parser of a command.  It exits with `usage_status` and a pointer to --help if the command line is wrong.
 
     The description and the epilog are printed as they are written, and without colors, like the help of other commands.
     """
 
-    def __init__(self, prog: str | None = None, **settings: Any) -> None:
-        super().__init__(prog, formatter_class=argparse.RawDescriptionHelpFormatter, **settings)
+    def __init__(self, prog: str | None = None, *, usage_status: int = EXIT_USAGE, **settings: Any) -> None:
+        super().__init__(prog, formatter_class=_Formatter, **settings)
         self.color = False
+        self._usage_status = usage_status
         self._mount: _MountArgument | None = None
 
     def add_mount(
@@ -90,6 +104,16 @@ class CommandParser(argparse.ArgumentParser):
         )
         self._mount = _MountArgument(option, omitted, accepts_device, recognize, is_last, is_repeated)
 
+    def add_version(self, *names: str, prefix: str = "") -> None:
+        """Add an option with these names that prints `prefix` and the version."""
+        text = "print the version"
+        self.add_argument(*names, action=_Print, nargs=0, const=lambda: prefix + version(), help=text)
+
+    def add_usage(self) -> None:
+        """Add `--usage`, which the kernel module's tools have."""
+        text = argparse.SUPPRESS
+        self.add_argument("--usage", action=_Print, nargs=0, const=lambda: self.format_usage().rstrip(), help=text)
+
     @property
     def takes_mount(self) -> bool:
         """True if the command has a mount argument, added with `add_mount`."""
@@ -107,7 +131,6 @@ class CommandParser(argparse.ArgumentParser):
         for actions in self._actions:
             if isinstance(actions, argparse._SubParsersAction):
                 return self._parse_action(actions, words)
-        words = self._mark_operands(words)
         if self._mount is None:
             return self.parse_intermixed_args(words)
         args = self.parse_intermixed_args(self._mount_as_option(self._mount, words))
@@ -116,8 +139,11 @@ class CommandParser(argparse.ArgumentParser):
 
     def error(self, message: str) -> NoReturn:
         """Print the message and a pointer to --help, and exit."""
-        message = message.replace(_NO_OPTION, "")
-        self.exit(EXIT_USAGE, f"{self.prog}: {message}\nTry `{self.prog} --help' for more information.\n")
+        self.exit(self._usage_status, usage_message(self.prog, message))
+
+    def print_help(self, file: Any = None) -> None:
+        """Print the help.  Unlike argparse, raise OSError if that fails."""
+        print(self.format_help(), end="", file=file, flush=True)
 
     def format_help(self, formatter: argparse.HelpFormatter | None = None) -> str:
         """Return the help text, with a usage line that shows that the `-p` before the mount is optional."""
@@ -141,27 +167,19 @@ class CommandParser(argparse.ArgumentParser):
         setattr(args, actions.dest, words[0])
         return args
 
-    def _mark_operands(self, words: list[str]) -> list[str]:
-        """Return the words without `--`, and with `_NO_OPTION` before the operands that could pass for options.
-
-        The `--` cannot stay, because `parse_intermixed_args` parses twice and loses it in between.
-        """
-        end = words.index("--") if "--" in words else len(words)
-        marked = [_NO_OPTION + word if self._is_negative_number(word) else word for word in words[:end]]
-        return marked + [_NO_OPTION + word for word in words[end + 1 :]]
-
-    def _is_negative_number(self, word: str) -> bool:
-        return bool(_NEGATIVE_NUMBER.match(word)) and word[:2] not in self._option_string_actions
-
     def _get_value(self, action: argparse.Action, arg_string: str) -> Any:
-        return super()._get_value(action, arg_string.removeprefix(_NO_OPTION))
+        try:
+            return super()._get_value(action, arg_string)
+        except BadValue as error:
+            raise argparse.ArgumentError(action, str(error)) from error
 
     def _mount_as_option(self, mount: _MountArgument, words: list[str]) -> list[str]:
-        """Return the words with `--path` inserted before each operand that names a mount."""
-        rewritten = list(words)
-        for index in reversed(self._mount_operands(mount, words)):
-            rewritten.insert(index, "--path")
-        return rewritten
+        """Return the words with `--path=` before each operand that names a mount, and those before any `--`."""
+        indexes = self._mount_operands(mount, words)
+        end = words.index("--") if "--" in words else len(words)
+        before = [f"--path={word}" if index in indexes else word for index, word in enumerate(words[:end])]
+        moved = [f"--path={words[index]}" for index in indexes if index > end]
+        return before + moved + [word for index, word in enumerate(words[end:], end) if index not in indexes]
 
     def _mount_operands(self, mount: _MountArgument, words: list[str]) -> list[int]:
         """Return the indexes of the operands that name a mount, in ascending order."""
@@ -174,7 +192,7 @@ class CommandParser(argparse.ArgumentParser):
         if mount.omitted is Omitted.ERROR:
             return [index]
         required = sum(action.nargs in (None, "+") for action in self._get_positional_actions())
-        word = words[index].removeprefix(_NO_OPTION)
+        word = words[index]
         if len(operands) <= required or _NEGATIVE_NUMBER.match(word):
             return []
         return [index] if mount.recognize is None or mount.recognize(word) else []
@@ -187,12 +205,17 @@ class CommandParser(argparse.ArgumentParser):
         for index, word in enumerate(words):
             if is_value:
                 is_value = False
-            elif word.startswith("-") and word != "-":
+            elif word == "--":
+                return options, [*operands, *range(index + 1, len(words))]
+            elif word.startswith("-") and word != "-" and not self._is_negative_number(word):
                 found, is_value = self._long_option(word) if word.startswith("--") else self._short_options(word)
                 options += found
             else:
                 operands.append(index)
         return options, operands
+
+    def _is_negative_number(self, word: str) -> bool:
+        return bool(_NEGATIVE_NUMBER.match(word)) and word[:2] not in self._option_string_actions
 
     def _long_option(self, word: str) -> tuple[list[argparse.Action], bool]:
         """Look up a long option, which may be abbreviated, and return (options, takes_next).

@@ -1,20 +1,18 @@
 """Parsing of quorum slots on the command line, and their formatting in summaries (spec 01 §6.1)."""
 
+import argparse
 import re
-import socket
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
-from scoutfs.errors import UsageError
+from scoutfs.errors import BadValue, UsageError
 from scoutfs.format.block import QUORUM_MAX_SLOTS
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.host.addresses import family_of
+from scoutfs.host.amounts import parse_number
 from scoutfs.quorum.slots import PORT_MAX, InvalidSlots, address_fault, check_slots
-from scoutfs.tools.arguments import BadValue
-from scoutfs.tools.host_names import addresses_of, choose, is_name, literal_address, resolve, split_port
+from scoutfs.tools.host_names import address_advice, addresses_of, choose, is_name, literal_address, resolve, split_port
 
 _PORT_LIMIT = 65535
-
-_NUMBER = re.compile(r"[+-]?[0-9]{1,20}")
 
 
 def parse_address(text: str, slots: Mapping[int, SlotAddress]) -> SlotAddress:
@@ -38,11 +36,14 @@ def parse_address(text: str, slots: Mapping[int, SlotAddress]) -> SlotAddress:
 
 
 def parse_slot(text: str) -> tuple[int, SlotAddress]:
-    """Parse NR,ADDR,PORT into (slot number, address), leaving a host name for `resolve_slots`.  Raises BadValue.
+    """Parse NR,ADDR,PORT or NR,ADDR:PORT into (slot number, address), leaving a host name for `resolve_slots`.
 
     Port 65535 is accepted because existing volumes may use it, although nodes refuse it; see `slot_warnings`.
+    Raises BadValue.
     """
-    words = text.split(",")
+    words = [word.strip() for word in text.split(",")]
+    if len(words) == 2:  # as the commands print an address
+        words[1:] = [part or "" for part in split_port(words[1])]
     if len(words) != 3 or not all(words):
         raise BadValue(f"quorum slot '{text}' is not in the form NR,ADDRESS,PORT, such as 0,192.168.1.1,23450")
     where = f"in quorum slot '{text}'"
@@ -57,29 +58,37 @@ def parse_slot(text: str) -> tuple[int, SlotAddress]:
     port = _number(words[2], f"{kind}port", where, 1, _PORT_LIMIT)
     if is_name(host):
         return nr, SlotAddress(host, port)
-    address = literal_address(host) or _ipv4(host)
+    address = literal_address(host)
     invalid = f"invalid {kind}address '{host}' {where}"
+    if address is None and (advice := address_advice(host)):
+        raise BadValue(f"{invalid}: {advice}")
     if address is None or address in ("0.0.0.0", "255.255.255.255"):
-        raise BadValue(invalid if split_port(host)[1] is None else f"{invalid}: separate the port with a comma")
+        raise BadValue(invalid if split_port(host)[1] is None else f"{invalid}: give only one port")
     if fault := address_fault(address):
         raise BadValue(f"{invalid}, members refuse it: it {fault}")
     return nr, SlotAddress(address, port)
 
 
-def add_slot(slots: dict[int, SlotAddress], text: str) -> None:
-    """Parse a slot and add it to `slots`; raises BadValue, or UsageError if its number is already taken."""
-    nr, address = parse_slot(text)
-    if nr in slots:
-        raise UsageError(f"Quorum slot {nr} already specified before slot '{text}'")
-    slots[nr] = address
+def add_slots(parser: argparse.ArgumentParser) -> None:
+    """Add the option `-Q`, which collects its values in `args.slots` for `resolve_slots`."""
+    text = "a quorum slot, 0 to 14, and the address and port of its member: IPv4, IPv6, or a name that is resolved now"
+    parser.add_argument(
+        "-Q", "--quorum-slot", dest="slots", metavar="NR,ADDRESS,PORT", action="append", default=[], help=text
+    )
 
 
-def resolve_slots(typed: Mapping[int, SlotAddress]) -> dict[int, SlotAddress]:
-    """Resolve the host names in slots collected by `add_slot`, and validate the result.  Raises UsageError.
+def resolve_slots(texts: Sequence[str]) -> dict[int, SlotAddress]:
+    """Parse the values of `-Q`, resolve their host names, and validate the result.  Raises UsageError.
 
     Each name's address is printed to standard error.  If a host has both IPv4 and IPv6 addresses, the family is decided
     by the hosts that have only one.
     """
+    typed: dict[int, SlotAddress] = {}
+    for text in texts:
+        nr, address = parse_slot(text)
+        if nr in typed:
+            raise UsageError(f"Quorum slot {nr} already specified before slot '{text}'")
+        typed[nr] = address
     if not typed:
         text = "hint: -Q 0,127.0.0.1,23450 is enough for a volume that only this host uses"
         raise UsageError(f"must specify at least one quorum slot with --quorum-slot|-Q\n{text}")
@@ -112,15 +121,8 @@ def slot_lines(slots: Mapping[int, SlotAddress]) -> str:
 
 
 def _number(word: str, what: str, where: str, least: int, greatest: int) -> int:
-    """Parse a decimal number from `least` to `greatest`.  Raises BadValue if it is malformed or out of range."""
-    if not _NUMBER.fullmatch(word) or not least <= int(word) <= greatest:
-        raise BadValue(f"invalid {what} '{word}' {where}, must be between {least} and {greatest}")
-    return int(word)
-
-
-def _ipv4(text: str) -> str | None:
-    """Convert any address that inet_aton(3) accepts, such as 127.1, to a dotted quad.  Return None if it is invalid."""
     try:
-        return None if any(map(str.isspace, text)) else socket.inet_ntoa(socket.inet_aton(text))
-    except OSError, ValueError:
-        return None
+        return parse_number(word, least, greatest)
+    except BadValue as error:
+        zeros = ", without leading zeros" if re.match("0[0-9]", word) else ""
+        raise BadValue(f"invalid {what} '{word}' {where}, must be between {least} and {greatest}{zeros}") from error

@@ -11,12 +11,12 @@ from contextlib import suppress
 
 from scoutfs.api import INODE_BYTES, MountedVolume, QuotaOp, QuotaSource
 from scoutfs.archive.files import quotas
-from scoutfs.archive.files.policy import SIZE, parse_amount
 from scoutfs.archive.files.scanner import Ancestry
 from scoutfs.archive.files.volume import ArchivedVolume
 from scoutfs.archive.jobs import projects
 from scoutfs.archive.jobs.status import read_status
 from scoutfs.errors import ScoutfsError, UsageError
+from scoutfs.host.amounts import parse_count, parse_number, parse_size
 from scoutfs.host.sizes import size_text
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.tools.archive.mounts import Actions, as_root, mount_point, opened, split_at_mount
@@ -50,8 +50,14 @@ def main(argv: Sequence[str] | None = None) -> int:
     for kind in quotas.KINDS:
         owner.add_argument(f"-{kind[0]}", f"--{kind}", metavar="ID", help=f"limit this {kind}")
     owner.add_argument("-d", "--directory", metavar="TREE", help="limit this directory and everything below it")
-    parser.add_argument("size", metavar="SIZE", nargs="?", help="limit in bytes, with K, M, G, T or P")
-    parser.add_argument("-i", "--inodes", metavar="N", help="limit for the number of files and directories")
+    parser.add_argument("size", metavar="SIZE", nargs="?", help="limit in bytes, or with a unit, as in 1.5T")
+    parser.add_argument(
+        "-i",
+        "--inodes",
+        metavar="N",
+        type=parse_count,
+        help="limit for the number of files and directories, such as 500K",
+    )
     add_json(actions.add("report", "print usage and limits", "/mnt", _report))
     return actions.run(argv)
 
@@ -65,8 +71,8 @@ def _set(args: argparse.Namespace) -> int:
         mount = None
     if mount is not None:
         refuse_device(mount)
-    given = {QuotaOp.DATA: size, QuotaOp.INODE: args.inodes}
-    limits = {op: parse_amount(text, SIZE) for op, text in given.items() if text is not None}
+    given = {QuotaOp.DATA: None if size is None else parse_size(size), QuotaOp.INODE: args.inodes}
+    limits = {op: limit for op, limit in given.items() if limit is not None}
     if not limits:
         raise UsageError("give a SIZE, --inodes, or both")
     if args.directory is not None:
@@ -200,9 +206,8 @@ def _row(usage: quotas.QuotaUsage) -> tuple[str, ...]:
 
 
 def _id_of(kind: str, text: str) -> int:
-    valid_ids = range(1, 1 << 64) if kind == "project" else range(1 << 32)
-    if text.isdecimal() and len(text) <= 20 and int(text) in valid_ids:
-        return int(text)
+    if text.isdecimal():
+        return parse_number(text, least=1) if kind == "project" else parse_number(text, most=2**32 - 1)
     with suppress(KeyError):
         if kind != "project":
             return pwd.getpwnam(text).pw_uid if kind == "user" else grp.getgrnam(text).gr_gid

@@ -71,11 +71,11 @@ class TestNumber:
             assert parse_options(text).numbers[name] == high
 
     def test_bases(self, name, low, high, default, twice, writable):
-        for form in ("{:d}", "0x{:x}", "0X{:X}", "0{:o}", "+{:d}"):
+        for form in ("{:d}", "0x{:x}", "0X{:X}", "+{:d}", " {:d}\r\n"):
             assert parse_options(f"{name}={form.format(high)}").numbers[name] == high
 
     def test_invalid_values_are_refused(self, name, low, high, default, twice, writable):
-        for garbage in ("{}x", "{} ", " {}", "{}.0", "{}_0", "0o{}", "--{}", "{}k", "9{}e1", "0b1{}", "٣{}"):
+        for garbage in ("{}x", "{} 0", "{}.5", "{}_0", "0o{}", "--{}", "{}kg", "9{}e1", "0b1{}", "٣{}"):
             assert refusal(f"{name}={garbage.format(high)}").startswith(f"invalid {name} value")
         assert refusal(f"{name}=").startswith(f'invalid {name} value ""')
 
@@ -88,9 +88,35 @@ class TestNumber:
         assert NUMBERS[name].writable is writable
 
 
-def test_octal_digits():
-    assert refusal("lock_idle_count=089").startswith('invalid lock_idle_count value "089"')
-    assert parse_options("lock_idle_count=0100").numbers["lock_idle_count"] == 64
+def test_a_leading_zero_is_refused():
+    """The original reads it as octal."""
+    assert refusal("lock_idle_count=0100").endswith("a leading 0 can mean octal: write 100")
+    assert refusal("quorum_slot_nr=010").endswith("write 10")
+    assert parse_options("quorum_slot_nr=07").slot == 7
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "value"),
+    [
+        ("quorum_heartbeat_timeout_ms", "2.5s", 2500),
+        ("evict_timeout_ms", "2min", 120_000),
+        ("tcp_keepalive_timeout_ms", "5000ms", 5000),
+        ("lock_idle_count", "20k", 20_000),
+        ("metadata_cache_mb", "1.5GiB", 1536),
+        ("metadata_cache_mb", "4K", 1),
+    ],
+)
+def test_values_with_units(name, text, value):
+    assert parse_options(f"{name}={text}").numbers[name] == value
+
+
+def test_wait_takes_a_duration():
+    assert [parse_options(f"wait={text}").wait for text in ("90", "90s", "1.5min")] == [90, 90, 90]
+
+
+@pytest.mark.parametrize("item", ["evict_timeout_ms=30.000", "lock_idle_count=10.000", "data_prealloc_blocks=8M"])
+def test_ambiguous_values_are_refused(item):
+    assert refusal(item).startswith("invalid ")
 
 
 def test_a_keepalive_timeout_too_short_to_connect_is_refused():

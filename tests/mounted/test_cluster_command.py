@@ -172,4 +172,4 @@ def it_is_refused(cluster: Cluster, directory: Path) -> None:
     (directory / "file").touch()
     assert "is not empty" in command(cluster, "up", "1", directory, status=1)
     assert [path.name for path in directory.iterdir()] == ["file"]
-    assert "'16' is not a number of members" in command(cluster, "up", "16", directory, status=64)
+    assert "'16' is not between 1 and 15" in command(cluster, "up", "16", directory, status=64)

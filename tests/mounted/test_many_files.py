@@ -6,6 +6,7 @@ import os
 import pty
 import shutil
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -130,13 +131,27 @@ def test_stage_refuses_archives_that_do_not_fit(top: Path, tmp_path: Path, run):
     assert [(top / name).read_bytes() for name in ("other", "good")] == [b"o" * 8192, b"g" * 8192]
 
 
-@pytest.mark.parametrize(("listed", "options"), [("1\ta\n1\tb", []), ("1\0a\0001\0b", ["-0"]), ("1\0a\0001\0", ["-0"])])
+@pytest.mark.parametrize(("listed", "options"), [("1\0a\0001\0b", ["-0"]), ("1\0a\0001\0", ["-0"])])
 def test_a_truncated_entry_is_skipped(root: Path, tmp_path: Path, monkeypatch, run, listed, options):
     (top := root / tmp_path.name).mkdir()
     monkeypatch.chdir(top)
     make(a=1, b=1)
     assert "the last entry is incomplete" in run(listed, "release", *options, status=1)[1][0]
     assert offline("a", "b") == [1, 0]
+
+
+def test_a_list_from_an_editor(top: Path, run):
+    make(a=1, b=1)
+    run("\ufeff1\ta\r\n\r\n1\tb", "release")
+    assert offline("a", "b") == [1, 1]
+
+
+def test_a_pipe_that_breaks_off_releases_no_other_file(top: Path):
+    make(a=1, ab=1)
+    command = [sys.executable, "-m", "scoutfs.cli", "release", "--any-version", "--files-from", "-"]
+    done = subprocess.run(command, input=b"a", capture_output=True, timeout=60, check=False)
+    assert b"the last entry is incomplete" in done.stderr
+    assert offline("a", "ab") == [0, 0]
 
 
 def test_a_name_cannot_add_an_entry_to_a_list(top: Path):

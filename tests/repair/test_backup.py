@@ -322,7 +322,7 @@ def test_a_crash_after_the_commit_leaves_the_report_in_a_file(aged, capsys, monk
 @pytest.mark.parametrize("stream", ["stdout", "stderr"])
 def test_the_report_survives_the_loss_of_one_stream(aged, capsys, monkeypatch, stream: str) -> None:
     """Ctrl-C also ends a `tee`, and a hangup takes the terminal with the progress bar."""
-    lost = mock.Mock()
+    lost = mock.Mock(encoding="utf-8")
 
     def commit_and_lose(*arguments) -> None:
         transaction.commit(*arguments)
@@ -333,7 +333,6 @@ def test_the_report_survives_the_loss_of_one_stream(aged, capsys, monkeypatch, s
     _overwrite("data", bytes(MIB))
     with monkeypatch.context() as patches:
         patches.setattr("scoutfs.repair.repair.commit", commit_and_lose)
-        patches.setattr("scoutfs.tools.fsck.output._INTERVAL", 0)
         patches.setattr("scoutfs.tools.fsck.output_lost", lambda program, error: None)
         patches.setattr(f"sys.{stream}", lost)
         fsck.main(["-y", "-C", *devices])

@@ -51,6 +51,13 @@ def run(main: Callable[[list[str]], int], entry: Any, capsys: Any) -> tuple[int,
     return status, out, without_our_warnings(err)
 
 
+def assert_usage_error(command: str, result: tuple[int, str, str]) -> None:
+    """Assert that a result of `run` is a usage error.  We keep the original's status, but not its wording."""
+    status, out, err = result
+    assert (status, out) == (64, "")
+    assert re.fullmatch(f"scoutfs {command}: .+\nTry `scoutfs {command} --help' for more information.\n", err)
+
+
 def sparse(path: Path | str, size: int) -> None:
     """Create a sparse file of `size` bytes."""
     with open(path, "wb") as file:

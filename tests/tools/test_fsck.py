@@ -269,7 +269,7 @@ def test_a_repair_is_undone(tmp_path, capsys, monkeypatch):
 @pytest.mark.parametrize("arguments", [[], ["-n"], ["a", "b", "c"], ["-n", "-y", "a"], ["-z", "a"], ["-Cx", "a"]])
 def test_invalid_usage(arguments, capsys):
     assert fsck.main(arguments) == 16
-    assert "usage: " in capsys.readouterr().err
+    assert "Try `scoutfs fsck --help'" in capsys.readouterr().err
 
 
 def test_a_missing_device_is_refused(capsys, tmp_path):
@@ -324,15 +324,14 @@ def test_progress_lines_on_a_file_descriptor(clean):
     assert 0 < int(blocks) <= int(expected)
 
 
-def test_progress_on_a_terminal(capsys):
-    with pytest.MonkeyPatch.context() as patch:
-        monotonic = iter(range(10_000))
-        patch.setattr("scoutfs.tools.fsck.output.time.monotonic", lambda: next(monotonic))
-        assert fsck.main(["-C", "/m", "/d"], io=_io("file_nlink")) == 4
+def test_progress_on_a_terminal(capsys, monkeypatch):
+    monkeypatch.setenv("TERM", "xterm")
+    assert fsck.main(["-C", "/m", "/d"], io=_io("file_nlink")) == 4
     err = capsys.readouterr().err
-    assert "\r/m: [" in err
+    assert "/m " in err
+    assert "%" in err
     assert "pass 2" not in err
-    assert err.endswith("\r\x1b[K")
+    assert err.endswith("\x1b[2K"), "the bar is erased"
 
 
 def test_a_mounted_volume_is_checked_with_a_warning(clean, capsys, monkeypatch, tmp_path):
@@ -369,4 +368,4 @@ def test_a_metadata_device_alone_is_recognized_as_mounted(monkeypatch, tmp_path)
 
 def test_fsck_is_a_command_of_scoutfs(capsys):
     assert cli.main(["fsck", "-y", "-n", "x"]) == 16
-    assert "give only one of the options" in capsys.readouterr().err
+    assert "not allowed with argument -y" in capsys.readouterr().err

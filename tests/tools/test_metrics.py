@@ -271,7 +271,7 @@ def test_bad_addresses(address: str, capsys: pytest.CaptureFixture[str]) -> None
     with pytest.raises(SystemExit) as ended:
         cli.main(["metrics", "--listen", address])
     assert ended.value.code == 64
-    assert "is not ADDRESS:PORT" in capsys.readouterr().err
+    assert re.search("is not (ADDRESS:PORT|between 0 and 65535)", capsys.readouterr().err)
 
 
 def test_plain_text_has_the_same_metrics(complete: Families) -> None:

@@ -7,14 +7,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scoutfs.errors import ScoutfsError, UsageError
+from scoutfs.errors import BadValue, ScoutfsError, UsageError
 from scoutfs.format.quorum import QuorumConfig, SlotAddress
 from scoutfs.quorum.slots import verify_slots
-from scoutfs.tools.arguments import BadValue
 from scoutfs.tools.host_names import is_name
-from scoutfs.tools.quorum_slots import add_slot, parse_address, parse_slot, resolve_slots, slot_lines, slot_warnings
+from scoutfs.tools.quorum_slots import parse_address, parse_slot, resolve_slots, slot_lines, slot_warnings
 
 FORM = "quorum slot '{}' is not in the form NR,ADDRESS,PORT, such as 0,192.168.1.1,23450"
+FOUR_NUMBERS = "write four numbers up to 255, as in 192.168.1.1"
+OCTAL = "a leading 0 can mean octal, so write"
 
 
 @pytest.mark.parametrize(
@@ -23,9 +24,9 @@ FORM = "quorum slot '{}' is not in the form NR,ADDRESS,PORT, such as 0,192.168.1
         ("0,127.0.0.1,12345", 0, "127.0.0.1", 12345),
         ("14,192.168.100.200,1", 14, "192.168.100.200", 1),
         ("2,10.11.12.13,65535", 2, "10.11.12.13", 65535),
-        ("1,1.2,5", 1, "1.0.0.2", 5),
-        ("1,0x7f000001,5", 1, "127.0.0.1", 5),
-        ("1,0300.0250.1.1,5", 1, "192.168.1.1", 5),
+        ("1,10.0.0.1:5", 1, "10.0.0.1", 5),
+        ("1,[fd00::1]:5", 1, "fd00::1", 5),
+        (" 01, 10.0.0.1, 5", 1, "10.0.0.1", 5),
         ("0,::1,5000", 0, "::1", 5000),
         ("0,[FD00:0::0A],5", 0, "fd00::a", 5),
         ("+1,1.2.3.4,+5", 1, "1.2.3.4", 5),
@@ -46,15 +47,17 @@ def test_slots(text, nr, address, port):
         ("0,255.255.255.255,5", "invalid ipv4 address '255.255.255.255' in quorum slot '0,255.255.255.255,5'"),
         ("0,::1::,5", "invalid ipv6 address '::1::' in quorum slot '{}'"),
         ("0,::,5", "invalid ipv6 address '::' in quorum slot '{}', members refuse it: it is not a unicast address"),
-        ("0,[::1]:5,5", "invalid ipv6 address '[::1]:5' in quorum slot '{}': separate the port with a comma"),
-        ("0,1.2.3.4:5,5", "invalid ipv4 address '1.2.3.4:5' in quorum slot '{}': separate the port with a comma"),
+        ("0,[::1]:5,5", "invalid ipv6 address '[::1]:5' in quorum slot '{}': give only one port"),
+        ("0,1.2.3.4:5,5", "invalid ipv4 address '1.2.3.4:5' in quorum slot '{}': give only one port"),
         ("0,1.2.3,4,5", FORM),
-        ("0,1.2.3.400,5", "invalid ipv4 address '1.2.3.400' in quorum slot '0,1.2.3.400,5'"),
+        ("0,1.2.3.400,5", f"invalid ipv4 address '1.2.3.400' in quorum slot '{{}}': {FOUR_NUMBERS}"),
+        ("0,10.9.1,5", f"invalid ipv4 address '10.9.1' in quorum slot '{{}}': {FOUR_NUMBERS}"),
+        ("0,0x7f000001,5", "invalid ipv4 address '0x7f000001' in quorum slot '{}'"),
+        ("0,10.9.0.010,5", f"invalid ipv4 address '10.9.0.010' in quorum slot '{{}}': {OCTAL} 10.9.0.10"),
+        ("010,1.2.3.4,5", "invalid nr '010' in quorum slot '{}', must be between 0 and 14, without leading zeros"),
         ("0,1.2.3.4,5x", "invalid ipv4 port '5x' in quorum slot '0,1.2.3.4,5x', must be between 1 and 65535"),
-        ("0,1.2.3.4, 5", "invalid ipv4 port ' 5' in quorum slot '0,1.2.3.4, 5', must be between 1 and 65535"),
         ("x,1.2.3.4,5", "invalid nr 'x' in quorum slot 'x,1.2.3.4,5', must be between 0 and 14"),
         ("0,1.2.3.4,5,6", FORM),
-        ("0,1.2.3.4:5", FORM),
         ("0,1.2.3.4", FORM),
         ("0,,5", FORM),
         ("1.2.3.4,5", FORM),
@@ -102,26 +105,27 @@ def test_arbitrary_text_is_parsed_or_refused(text):
 
 
 def test_duplicate_slot_numbers_are_refused():
-    slots = {}
-    add_slot(slots, "0,1.2.3.4,5")
     with pytest.raises(UsageError, match=r"^Quorum slot 0 already specified before slot '0,1\.2\.3\.5,5'$"):
-        add_slot(slots, "0,1.2.3.5,5")
-    assert slots == {0: SlotAddress("1.2.3.4", 5)}
+        resolve_slots(["0,1.2.3.4,5", "0,1.2.3.5,5"])
+
+
+@given(st.ip_addresses(network="10.0.0.0/8") | st.ip_addresses(network="fd00::/8"), st.integers(1, 65534))
+def test_a_printed_address_is_accepted(ip, port):
+    address = SlotAddress(str(ip), port)
+    assert resolve_slots([f"3,{address}"]) == {3: address}
+    assert parse_address(str(address), {}) == address
 
 
 def test_duplicate_addresses_are_refused():
-    slots = {}
-    for text in ("9,1.2.3.4,6", "3,1.2.3.4,5", "0,1.2.3.4,5"):
-        add_slot(slots, text)
+    slots = ["9,1.2.3.4,6", "3,1.2.3.4,5", "0,1.2.3.4,5"]
     with pytest.raises(UsageError, match=r"^quorum slot nr 0 and 3 have the same address 1\.2\.3\.4:5$"):
         resolve_slots(slots)
-    del slots[0]
-    resolve_slots(slots)
+    assert list(resolve_slots(slots[:2])) == [9, 3]
 
 
 def test_an_empty_configuration_is_refused():
     with pytest.raises(UsageError, match=r"^must specify at least one quorum slot with --quorum-slot\|-Q\nhint: "):
-        resolve_slots({})
+        resolve_slots([])
 
 
 def test_lines():
@@ -193,10 +197,10 @@ def test_invalid_addresses_of_an_additional_slot(names, text, slots, message):
 
 def test_a_later_slot_decides_the_address_family_of_a_host_name(names, capsys):
     names |= NAMES
-    typed = dict(map(parse_slot, ["0,both,5", "1,both,6", "2,six,5"]))
+    typed = ["0,both,5", "1,both,6", "2,six,5"]
     assert list(map(str, resolve_slots(typed).values())) == ["[fd00::2]:5", "[fd00::2]:6", "[fd00::6]:5"]
     assert capsys.readouterr().err == "both resolves to fd00::2\nsix resolves to fd00::6\n"
     with pytest.raises(UsageError, match="one family"):
-        resolve_slots(dict(map(parse_slot, ["0,four,5", "1,six,5"])))
+        resolve_slots(["0,four,5", "1,six,5"])
     with pytest.raises(UsageError, match="the same address"):
-        resolve_slots(dict(map(parse_slot, ["0,four,5", "1,10.0.0.4,5"])))
+        resolve_slots(["0,four,5", "1,10.0.0.4,5"])

@@ -25,7 +25,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.storage.creation import NewVolume
 from scoutfs.storage.volume import QUORUM_OFFSET, SUPER_OFFSET
-from scoutfs.tools.quorum.watch import _interval
+from scoutfs.tools.quorum.watch import _parser
 from scoutfs.tools.quorum.watcher import Watcher
 from tests import images
 from tests.tools.control_directories import CLIENT, FOLLOWERS, LEADER, recreate
@@ -231,11 +231,13 @@ def test_intervals_that_are_refused(text: str, capsys: pytest.CaptureFixture[str
     with pytest.raises(SystemExit) as caught:
         cli.main(["quorum", "watch", f"--interval={text}", "/mnt"])
     assert caught.value.code == 64
-    assert f"'{text}' is not between 0.1 and 3600 seconds" in capsys.readouterr().err
+    expected = "between 0.1 and 3600 seconds" if text[:1].isdigit() else "a duration"
+    assert f"'{text}' is not {expected}" in capsys.readouterr().err
 
 
 def test_intervals() -> None:
-    assert [_interval(text) for text in ("0.1", "2", "3600")] == [0.1, 2.0, 3600.0]
+    for text, seconds in ("0.1", 0.1), ("2", 2), ("1h", 3600):
+        assert _parser().parse(["--interval", text, "/no/mnt"]).interval == seconds
 
 
 def _own_terminal() -> None:

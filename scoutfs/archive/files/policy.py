@@ -2,11 +2,11 @@
 
 import json
 import re
-from collections.abc import Iterable
-from types import MappingProxyType
+from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
 from scoutfs.api import ScoutfsError
+from scoutfs.host.amounts import SIZE_UNITS, BadValue, parse_milliseconds, parse_percent, parse_size
 
 XATTR = b"scoutfs.hide.archive.policy"
 DAY = 86400
@@ -14,20 +14,51 @@ END_HOLD = "scoutfs archive collect --end-hold DIR"
 _AND = "; and because "
 _REASONS_MAX = 8
 
-DURATION = MappingProxyType({"s": 1, "m": 60, "h": 3600, "d": DAY})
-_LONG_DURATION = MappingProxyType({"s": 1, "h": 3600, "d": DAY})
-"""Units for long durations.  `m` is left out, because it could be mistaken for months."""
-SIZE = MappingProxyType({"": 1, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30, "T": 1 << 40, "P": 1 << 50})
-_PERCENT = MappingProxyType({"%": 1})
-_UNITS = MappingProxyType(
+
+class _Amount(NamedTuple):
+    """A kind of numeric setting: its parser, which raises BadValue, and the units in which it is printed."""
+
+    parse: Callable[[str], int]
+    units: Mapping[str, int]
+
+    def text(self, amount: int) -> str:
+        """Format an amount in the largest unit that divides it exactly."""
+        exact = [name for name, size in self.units.items() if size == 1 or (amount and amount % size == 0)]
+        unit = max(exact, key=self.units.__getitem__)
+        return f"{amount // self.units[unit]}{unit}"
+
+
+# Every release stores whole numbers, and the previous one refuses a policy with any others.
+def _whole_seconds(text: str) -> int:
+    seconds, rest = divmod(parse_milliseconds(text), 1000)
+    if rest:
+        raise BadValue(f"'{text}' is not in whole seconds, such as {seconds + 1}s")
+    return seconds
+
+
+def _long_duration(text: str) -> int:
+    if re.fullmatch(r"[0-9.]+ *[mM]", text):
+        raise BadValue(f"'{text}' could mean minutes or months: use days or hours, such as 180d or 12h")
+    return _whole_seconds(text)
+
+
+def _whole_percent(text: str) -> int:
+    percent = parse_percent(text)
+    if not percent.is_integer():
+        raise BadValue(f"'{text}' is not a whole percentage, such as {int(percent) + 1}%")
+    return int(percent)
+
+
+_PERCENT = _Amount(_whole_percent, {"%": 1})
+_SETTINGS: Mapping[str, _Amount | None] = frozendict(
     {
         "target": None,
         "endpoint-url": None,
-        "copy-after": DURATION,
+        "copy-after": _Amount(_whole_seconds, {"s": 1, "m": 60, "h": 3600, "d": DAY}),
         "release-above": _PERCENT,
         "release-to": _PERCENT,
-        "release-min-size": SIZE,
-        "keep-deleted": _LONG_DURATION,
+        "release-min-size": _Amount(parse_size, {"": 1, **SIZE_UNITS}),
+        "keep-deleted": _Amount(_long_duration, {"s": 1, "h": 3600, "d": DAY}),
         "scrub": _PERCENT,
     }
 )
@@ -94,42 +125,25 @@ class Policy(NamedTuple):
 
     def settings(self) -> dict[str, str]:
         """Return the settings as {name: text}, in the syntax that `changed` accepts."""
-        values = {name: getattr(self, name.replace("-", "_")) for name in _UNITS}
-        return {name: _text(values[name], units) if units else values[name] for name, units in _UNITS.items()}
+        values = {name: getattr(self, name.replace("-", "_")) for name in _SETTINGS}
+        return {name: kind.text(values[name]) if kind else values[name] for name, kind in _SETTINGS.items()}
 
     def changed(self, settings: Iterable[str]) -> Policy:
         """Return the policy with settings such as `copy-after=10m` applied.  Raises ScoutfsError."""
         fields = self._asdict()
         for setting in settings:
-            name, equals, text = setting.partition("=")
-            if name not in _UNITS or not equals:
-                raise ScoutfsError(f"'{setting}' is not NAME=VALUE with one of the names {', '.join(_UNITS)}")
-            if name == "keep-deleted" and re.fullmatch(r"[0-9.]+[mM]", text):
-                raise ScoutfsError(f"'{setting}' could mean minutes or months: use days or hours, such as 180d or 12h")
-            units = _UNITS[name]
-            fields[name.replace("-", "_")] = parse_amount(text, units) if units else text
+            name, equals, text = (part.strip() for part in setting.partition("="))
+            if name not in _SETTINGS or not equals:
+                raise ScoutfsError(f"'{setting}' is not NAME=VALUE with one of the names {', '.join(_SETTINGS)}")
+            kind = _SETTINGS[name]
+            try:
+                value = kind.parse(text) if kind else text
+            except BadValue as error:
+                raise ScoutfsError(f"{name}: {error}") from error
+            if isinstance(value, int) and value >= 1 << 63:
+                raise ScoutfsError(f"{name}: '{text}' is too large")
+            fields[name.replace("-", "_")] = value
         found = Policy(**fields)
-        if not found.release_to <= found.release_above <= 100:
-            text = f"release-to={found.release_to}% must not exceed release-above={found.release_above}%"
-            raise ScoutfsError(f"{text}, and that must not exceed 100%")
-        if found.scrub > 100:
-            raise ScoutfsError(f"scrub={found.scrub}% must not exceed 100%")
+        if found.release_to > found.release_above:
+            raise ScoutfsError(f"release-to={found.release_to}% must not exceed release-above={found.release_above}%")
         return found
-
-
-def parse_amount(text: str, units: MappingProxyType[str, int]) -> int:
-    """Parse a number followed by one of `units`, such as "10m".  A plain "0" needs no unit.  Raises ScoutfsError."""
-    found = re.fullmatch(r"([0-9]{1,19}(?:\.[0-9]+)?)(.?)", text)
-    if found is None or (found[2] not in units and text != "0"):
-        raise ScoutfsError(f"'{text}' is not a number followed by {' or '.join(filter(None, units))}")
-    amount = int(float(found[1]) * units.get(found[2], 0))
-    if amount >= 1 << 63:
-        raise ScoutfsError(f"'{text}' is too large")
-    return amount
-
-
-def _text(amount: int, units: MappingProxyType[str, int]) -> str:
-    """Format an amount in the largest unit that divides it exactly."""
-    exact = [name for name, size in units.items() if size == 1 or (amount and amount % size == 0)]
-    unit = max(exact, key=units.__getitem__)
-    return f"{amount // units[unit]}{unit}"

@@ -13,6 +13,7 @@ from scoutfs.archive.jobs.status import START, hold_text, read_status
 from scoutfs.archive.restore import conflicts
 from scoutfs.tools.archive import files, restoring
 from scoutfs.tools.archive.mounts import Actions, as_root, mount_point, opened
+from scoutfs.tools.host_names import check_url
 from scoutfs.tools.json_output import json_line
 from scoutfs.tools.mounted.many_files import add_list
 from scoutfs.tools.parser import Omitted
@@ -52,10 +53,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     actions = Actions("scoutfs archive", _DESCRIPTION)
     parser = actions.add("init", "test a target and start archiving to it", "/mnt s3://bucket/prefix", _init, _SETTINGS)
     _add_target(parser)
-    parser.add_argument("settings", metavar="NAME=VALUE", nargs="*", default=[], help="a setting")
+    parser.add_argument("settings", metavar="NAME=VALUE", nargs="*", default=[], type=_setting, help="a setting")
     parser.add_argument("-f", "--force", action="store_true", help="replace an archive that no offline file needs")
     parser = actions.add("set", "change and print the settings", "/mnt copy-after=1h", _set, _SETTINGS)
-    parser.add_argument("settings", metavar="NAME=VALUE", nargs="*", default=[], help="a setting")
+    parser.add_argument("settings", metavar="NAME=VALUE", nargs="*", default=[], type=_setting, help="a setting")
     parser.add_argument("-f", "--force", action="store_true", help="accept an incomplete mirror as the new target")
     add_json(parser)
     add_json(actions.add("status", "show the oldest data without a copy, waiters and problems", "/mnt", _status))
@@ -99,7 +100,14 @@ def _add_target(parser: argparse.ArgumentParser) -> None:
 
     parser.add_argument("target", metavar="TARGET", type=target, help="s3://BUCKET/PREFIX, or a directory")
     default = os.environ.get("AWS_ENDPOINT_URL_S3") or os.environ.get("AWS_ENDPOINT_URL", "")
-    parser.add_argument("--endpoint-url", metavar="URL", default=default, help="S3 server, if it is not AWS")
+    parser.add_argument(
+        "--endpoint-url", metavar="URL", type=check_url, default=default, help="S3 server, if it is not AWS"
+    )
+
+
+def _setting(text: str) -> str:
+    check_url(text.partition("=")[2].strip())
+    return text
 
 
 def _add_paths(parser: argparse.ArgumentParser) -> None:

@@ -30,7 +30,7 @@ from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.host.quoting import quoting
 from scoutfs.tools.archive.mounts import mount_point, opened
 from scoutfs.tools.json_output import json_line, json_name
-from scoutfs.tools.mounted.many_files import listed_rows
+from scoutfs.tools.path_lists import listed_rows
 from scoutfs.tools.progress import shown_progress
 from scoutfs.tools.reading.problems import Problems
 
@@ -106,7 +106,8 @@ def given_paths(args: argparse.Namespace) -> Iterable[str]:
     """Return the paths given as operands or in the --files-from list.  Raises UsageError unless exactly one is used."""
     if bool(args.operands) == (args.files_from is not None):
         raise UsageError("give the files either as operands or with --files-from")
-    return args.operands or (row[0] for row in listed_rows(args.files_from, 1, null=args.null))
+    rows = listed_rows(args.files_from, 1, null=args.null, discards_data=args.action == "resolve")
+    return args.operands or (row[0] for row in rows)
 
 
 def _regular_files(paths: Iterable[str], problems: Problems) -> Iterator[_Found]:

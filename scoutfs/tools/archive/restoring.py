@@ -7,6 +7,7 @@ import sys
 from collections.abc import Callable
 from datetime import datetime
 from functools import partial
+from time import time_ns
 
 from scoutfs.archive.catalog.history import Names
 from scoutfs.archive.catalog.timeline import CatalogNumber, Moment
@@ -20,6 +21,7 @@ from scoutfs.tools.archive.mounts import opened, split_at_mount
 from scoutfs.tools.json_output import json_line, json_name, json_time
 from scoutfs.tools.progress import shown_progress
 from scoutfs.tools.reading.problems import Problems
+from scoutfs.tools.times import parse_time
 
 
 def add_moment(parser: argparse.ArgumentParser) -> None:
@@ -28,11 +30,9 @@ def add_moment(parser: argparse.ArgumentParser) -> None:
     def time(text: str) -> Moment:
         if found := re.fullmatch(r"catalog:([0-9]{1,12})", text):
             return CatalogNumber(int(found[1]))
-        if re.fullmatch(r"[0-9]+\.[0-9]{9}", text):  # the format in which --json prints times
-            return float(text)
-        return datetime.fromisoformat(text).timestamp()
+        return parse_time(text, time_ns()) / 10**9
 
-    text = "as of a time such as '2026-05-01 12:00', or of catalog:NUMBER from undelete --list"
+    text = "as of a time such as '2026-05-01 12:00' or yesterday, or of catalog:NUMBER from undelete --list"
     parser.add_argument("--at", metavar="TIME", type=time, help=text)
 
 

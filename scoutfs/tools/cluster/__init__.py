@@ -7,22 +7,23 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
-from types import FrameType, MappingProxyType
+from types import FrameType
 from typing import NoReturn
 
-from scoutfs.errors import ScoutfsError
+from scoutfs.errors import BadValue, ScoutfsError
 from scoutfs.format.block import QUORUM_MAX_SLOTS
+from scoutfs.host.amounts import parse_count, parse_number, parse_size
 from scoutfs.host.sizes import size_text
 from scoutfs.tools.cluster.hosts import SeparateHost
 from scoutfs.tools.cluster.local import CLIENTS_MAX, IMAGE_SIZE, LocalCluster, reported
 from scoutfs.tools.cluster.status import leader_of, read_state, state_fields, state_text
 from scoutfs.tools.cluster.storage import StorageFault
 from scoutfs.tools.json_output import json_line
-from scoutfs.tools.mounted.arguments import size
 from scoutfs.tools.parser import CommandParser
 
-_SUMMARIES = MappingProxyType(
+_SUMMARIES = frozendict(
     {
         "up": "create a volume and mount it N times; return when all nodes are ready",
         "add": "add a host and mount the volume on it; `scoutfs member add HOST` gives it a slot",
@@ -167,7 +168,9 @@ def _members(cluster: LocalCluster, words: Sequence[str]) -> list[int]:
                 text = f"there is no leader at the moment; see `scoutfs cluster status {cluster.directory}`"
                 raise ScoutfsError(f"{cluster.directory}: {text}", errno.EAGAIN)
         else:
-            nr = int(word) if word.isdecimal() else -1
+            nr = -1
+            with contextlib.suppress(BadValue):
+                nr = parse_number(word)
             if nr not in cluster.numbers:
                 text = f"there is no member '{word}': name `leader`, or numbers from 0 to {max(cluster.numbers)}"
                 raise ScoutfsError(f"{cluster.directory}: {text}", errno.EINVAL)
@@ -201,7 +204,7 @@ def _on_hosts(fault: Callable[[SeparateHost], None]) -> Callable[[LocalCluster, 
     return apply
 
 
-_ACTIONS = MappingProxyType[str, Callable[[LocalCluster, Sequence[int]], None]](
+_ACTIONS = frozendict[str, Callable[[LocalCluster, Sequence[int]], None]](
     {
         "kill": _kill,
         "pause": _pause,
@@ -259,7 +262,11 @@ def _parser() -> CommandParser:
                 "--intent-log", action=argparse.BooleanOptionalAction, default=True, help="give the nodes intent logs"
             )
             action.add_argument(
-                "--clients", metavar="N", type=_clients, default=0, help="add N nodes that have no quorum slot"
+                "--clients",
+                metavar="N",
+                type=partial(parse_count, most=CLIENTS_MAX),
+                default=0,
+                help="add N nodes that have no quorum slot",
             )
             action.add_argument(
                 "-o", dest="options", metavar="OPTIONS", default="", help="mount options of all members"
@@ -271,7 +278,12 @@ def _parser() -> CommandParser:
                 default=IMAGE_SIZE,
                 help="size of the data device",
             )
-            action.add_argument("count", metavar="N", type=_count, help=f"number of members, up to {QUORUM_MAX_SLOTS}")
+            action.add_argument(
+                "count",
+                metavar="N",
+                type=partial(parse_count, least=1, most=QUORUM_MAX_SLOTS),
+                help=f"number of members, up to {QUORUM_MAX_SLOTS}",
+            )
         if name in ("up", "add", "status"):
             action.add_argument("--json", action="store_true", help="print the state as one JSON object")
         action.add_argument("directory", metavar="DIR", type=Path, help="directory of the cluster")
@@ -286,20 +298,8 @@ def _parser() -> CommandParser:
     return parser
 
 
-def _count(text: str) -> int:
-    if not text.isdecimal() or not 1 <= int(text) <= QUORUM_MAX_SLOTS:
-        raise argparse.ArgumentTypeError(f"'{text}' is not a number of members from 1 to {QUORUM_MAX_SLOTS}")
-    return int(text)
-
-
 def _data_size(text: str) -> int:
-    found = size(text)
+    found = parse_size(text)
     if not 1 << 20 <= found <= IMAGE_SIZE:
         raise argparse.ArgumentTypeError(f"'{text}' is not between 1 MiB and {size_text(IMAGE_SIZE)}")
     return found
-
-
-def _clients(text: str) -> int:
-    if not text.isdecimal() or int(text) > CLIENTS_MAX:
-        raise argparse.ArgumentTypeError(f"'{text}' is not a number of clients from 0 to {CLIENTS_MAX}")
-    return int(text)

@@ -2,12 +2,11 @@
 
 import errno
 import subprocess
-from types import MappingProxyType
 
 from scoutfs.errors import ScoutfsError
 
 _TIMEOUT = 30.0
-_PACKAGES = MappingProxyType({"ip": "iproute2"})
+_PACKAGES = frozendict({"ip": "iproute2"})
 
 
 def run(*words: str) -> str:

@@ -1,31 +1,34 @@
 """`fsck.scoutfs` and `scoutfs fsck`: check a volume and repair it."""
 
+import argparse
 import errno
 import os
-import re
 import signal
 import sys
 import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import TextIO
 
-from scoutfs.errors import ScoutfsError, UsageError
-from scoutfs.fsck.check import Outcome
+from scoutfs.errors import ScoutfsError
+from scoutfs.fsck.check import Outcome, Progress
 from scoutfs.fsck.replayed import check_replayed
+from scoutfs.host.amounts import parse_number
 from scoutfs.host.standard_streams import open_missing_streams
 from scoutfs.repair.policy import MOUNTS
 from scoutfs.repair.repair import MIXING, Repaired, repair_volume
 from scoutfs.storage import SystemIO, read_super_block
 from scoutfs.storage.identity import DataDeviceOnly
 from scoutfs.storage.reservations.reservations import fence_all_nodes
-from scoutfs.tools.arguments import Option, expand_devices, output_lost, scan
+from scoutfs.tools.arguments import expand_devices, output_lost
 from scoutfs.tools.fsck.devices import open_devices, reason_not_to_accept, reason_not_to_repair
-from scoutfs.tools.fsck.output import ProgressBar, json_text, repair_lines, text
+from scoutfs.tools.fsck.output import json_text, progress_as_lines, progress_on_bar, repair_lines, text
 from scoutfs.tools.fsck.saved_reports import SavedReport
+from scoutfs.tools.parser import CommandParser
+from scoutfs.tools.progress import progress_bar
 from scoutfs.tools.wrong_paths import mount_points
 
 # The exit statuses of fsck(8).  CORRECTED and UNCORRECTED can be combined.
@@ -36,75 +39,20 @@ OPERATIONAL = 8
 USAGE = 16
 CANCELLED = 32
 
-_OPTIONS = (
-    Option("no-change", "n"),
-    Option("automatic", "p"),
-    Option("automatic", "a"),
-    Option("yes", "y"),
-    Option("ask", "r"),
-    Option("offline"),
-    Option("accept-data-device"),
-    Option("merge-all-leaves"),
-    Option("undo", takes_value=True),
-    Option("force", "f"),
-    Option("verbose", "v"),
-    Option("json"),
-    Option("version", "V"),
-    Option("help", "h"),
-)
-_MODES = ("no-change", "automatic", "yes", "ask")
-_PROGRESS_OPTION = re.compile(r"-C([0-9]{0,4})")
-
-_USAGE = "usage: {program} [-n|-p|-y] [--undo FILE] [--offline] [-f] [-v] [-C[FD]] [--json] DEVICE [DATA-DEVICE]"
-_HELP = """\
-
+_USAGE = "%(prog)s [-n|-p|-y] [--undo FILE] [--offline] [-f] [-v] [-C[FD]] [--json] DEVICE [DATA-DEVICE]"
+_DESCRIPTION = """\
 Check a ScoutFS volume: all metadata blocks and trees, that each block of both devices has exactly one
 owner, and that inodes, names, links, attributes, indexes and totals agree.  Then repair the damage, if
-no host has the volume mounted.  DEVICE is the metadata device, or the only device of a volume on one
-device.  Two devices can be given in any order, or as -m META DATA.  A DEVICE can be a regular file.
-
-  -n           check only, and change nothing
-  -p, -a       automatically make the repairs that are safe for user data
-  -y           repair everything
-               without these options: ask at a terminal, otherwise like -n
-      --undo FILE  save what is overwritten to a new FILE, for `scoutfs undo FILE DEVICES`
-      --offline    repair even if nodes are recorded as mounted; you confirm that none is running on any host.
-                   If one is, the repair destroys the volume.  No server will fence them afterwards
-      --accept-data-device
-                   accept a data device without a superblock, or an earlier copy of either device
-      --merge-all-leaves
-                   the last resort, which a repair asks for if nothing tells which blocks are current: use all
-                   leaves that the device still holds.  This mixes old and new states of files and directories
-  -f           do not warn if the volume seems to be in use
-  -v           show all findings, not only the first of each kind
-  -C[FD]       show progress even if standard error is not a terminal; with FD, write lines
-               `WALK BLOCKS EXPECTED DEVICE` to that file descriptor
-      --json   print the result as JSON
-  -V           print the version
-  -h, --help   print this help
-
+no host has the volume mounted.  Two devices can be given in any order, or as -m META DATA.  A DEVICE
+can be a regular file."""
+_EPILOG = """\
 exit status: 0 no damage, 1 damage repaired, 4 damage left, 8 check or repair failed, 16 usage error,
 32 interrupted; 5 if part of the damage was repaired
 
 examples:
-  {program} /dev/lun
-  {program} -y --undo /var/tmp/meta.undo /dev/lun
-  {program} --json image | jq .counts"""
-
-
-@dataclass
-class _Request:
-    paths: list[str] = field(default_factory=list)
-    force: bool = False
-    verbose: bool = False
-    json: bool = False
-    offline: bool = False
-    accept_data_device: bool = False
-    merge_all_leaves: bool = False
-    undo: str = ""
-    mode: str = ""
-    progress: int | None = None
-    information: str = ""
+  %(prog)s /dev/lun
+  %(prog)s -y --undo /var/tmp/meta.undo /dev/lun
+  %(prog)s --json image | jq .counts"""
 
 
 def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> int:
@@ -115,10 +63,10 @@ def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> in
     open_missing_streams()
     program = "fsck.scoutfs" if argv is None else "scoutfs fsck"
     try:
-        request = _parse(list(sys.argv[1:] if argv is None else argv))
-        if request.information:
-            print(_information(request.information, program), flush=True)
-            return CLEAN
+        try:
+            request = _parse(sys.argv[1:] if argv is None else argv, program)
+        except SystemExit as end:  # the parser has printed its help or an error
+            return int(end.code or 0)
         try:
             return _check(request, program, io)
         except DataDeviceOnly as error:
@@ -130,9 +78,6 @@ def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> in
     except OSError as error:
         output_lost(program, error)
         return OPERATIONAL
-    except UsageError as error:
-        print(f"{program}: {error}", _USAGE.format(program=program), sep="\n", file=sys.stderr)
-        return USAGE
     except ScoutfsError as error:
         print(f"{program}: {error}", file=sys.stderr)
         return OPERATIONAL
@@ -148,41 +93,42 @@ def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> in
         return OPERATIONAL
 
 
-def _parse(arguments: list[str]) -> _Request:
-    request = _Request()
-    words = []
-    for word in arguments:
-        if match := _PROGRESS_OPTION.fullmatch(word):
-            request.progress = int(match[1] or 0)
-        else:
-            words.append(word)
-    for option, value in scan(expand_devices(words), _OPTIONS):
-        if option is None:
-            request.paths.append(value)
-        elif option.name in _MODES:
-            if request.mode not in ("", option.name):
-                raise UsageError("give only one of the options -n, -p or -a, -y and -r")
-            request.mode = option.name
-        elif option.name == "undo":
-            request.undo = value
-        elif option.name in ("help", "version"):
-            request.information = request.information or option.name
-        else:
-            setattr(request, option.name.replace("-", "_"), True)
-    if not request.information and len(request.paths) not in (1, 2):
-        raise UsageError("give the metadata device and the data device, or the only device of the volume")
+def _parse(arguments: Sequence[str], program: str) -> argparse.Namespace:
+    parser = CommandParser(program, usage=_USAGE, description=_DESCRIPTION, epilog=_EPILOG, usage_status=USAGE)
+    parser.add_version("-V", "--version")
+    add = parser.add_argument
+    add("device", metavar="DEVICE", help="the metadata device, or the only device")
+    add("other", metavar="DATA-DEVICE", nargs="?", help="the data device")
+    modes = parser.add_mutually_exclusive_group()
+    for letters, mode, effect in (
+        (["-n"], "no-change", "check only, and change nothing"),
+        (["-p", "-a"], "automatic", "automatically make the repairs that are safe for user data"),
+        (["-y"], "yes", "repair everything"),
+        (["-r"], "ask", "ask at a terminal, otherwise like -n (default)"),
+    ):
+        modes.add_argument(*letters, f"--{mode}", dest="mode", action="store_const", const=mode, help=effect)
+    add("--undo", metavar="FILE", help="save what is overwritten to a new FILE, for `scoutfs undo FILE DEVICES`")
+    effect = "repair even if nodes are recorded as mounted; you confirm that none is running on any host"
+    effect += ".  If one is, the repair destroys the volume.  No server will fence them afterwards"
+    add("--offline", action="store_true", help=effect)
+    effect = "accept a data device without a superblock, or an earlier copy of either device"
+    add("--accept-data-device", action="store_true", help=effect)
+    effect = "the last resort, which a repair asks for if nothing tells which blocks are current: use all leaves that"
+    effect += " the device still holds.  This mixes old and new states of files and directories"
+    add("--merge-all-leaves", action="store_true", help=effect)
+    add("-f", "--force", action="store_true", help="do not warn if the volume seems to be in use")
+    add("-v", "--verbose", action="store_true", help="show all findings, not only the first of each kind")
+    effect = "-C alone: show progress even if standard error is not a terminal; with FD and no space before it: write"
+    effect += " lines `WALK BLOCKS EXPECTED DEVICE` to that file descriptor"
+    add("-C", dest="progress", metavar="FD", type=partial(parse_number, most=9999), help=effect)
+    add("--json", action="store_true", help="print the result as JSON")
+    # argparse would take the word after a lone -C for its value.
+    request = parser.parse(["-C0" if word == "-C" else word for word in expand_devices(arguments)])
+    request.paths = [request.device] if request.other is None else [request.device, request.other]
     return request
 
 
-def _information(which: str, program: str) -> str:
-    if which == "version":
-        from scoutfs.tools.arguments import version
-
-        return version()
-    return f"{_USAGE.format(program=program)}\n{_HELP.format(program=program)}"
-
-
-def _check(request: _Request, program: str, io: SystemIO | None) -> int:
+def _check(request: argparse.Namespace, program: str, io: SystemIO | None) -> int:
     mode = request.mode or "ask"
     if mode == "ask" and (request.json or not (sys.stdin and sys.stdin.isatty() and sys.stdout.isatty())):
         mode = "no-change"
@@ -255,7 +201,11 @@ def _is_wanted() -> bool:
 
 
 def _repair(
-    request: _Request, outcome: Outcome, automatic: bool, io: SystemIO | None, before_commit: Callable[[Repaired], None]
+    request: argparse.Namespace,
+    outcome: Outcome,
+    automatic: bool,
+    io: SystemIO | None,
+    before_commit: Callable[[Repaired], None],
 ) -> Repaired:
     """Repair the volume and return the result.
 
@@ -302,16 +252,13 @@ def _status(outcome: Outcome, result: Repaired | None) -> int:
 
 
 @contextmanager
-def _progress(request: _Request, path: str) -> Iterator[ProgressBar]:
-    stream = sys.stderr
-    if request.progress:
-        try:
-            stream = os.fdopen(request.progress, "w", closefd=False)
-        except OSError as error:
-            raise ScoutfsError(f"-C{request.progress}: {error.strerror}", error.errno or 0) from error
-    wanted = request.progress is not None or stream.isatty()
-    progress_bar = ProgressBar(stream if wanted else None, path, as_lines=bool(request.progress))
+def _progress(request: argparse.Namespace, path: str) -> Iterator[Callable[[Progress], None]]:
+    if not request.progress:
+        with progress_bar(is_shown=request.progress is not None or sys.stderr.isatty()) as show:
+            yield progress_on_bar(show, path)
+        return
     try:
-        yield progress_bar
-    finally:
-        progress_bar.end()
+        stream = os.fdopen(request.progress, "w", closefd=False)
+    except OSError as error:
+        raise ScoutfsError(f"-C{request.progress}: {error.strerror}", error.errno or 0) from error
+    yield progress_as_lines(stream, path)

@@ -1,9 +1,9 @@
-"""The output of fsck: its report as text or JSON, and its progress bar."""
+"""The output of fsck: its report as text or JSON, and its progress."""
 
 import textwrap
 import time
 from collections import Counter
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import suppress
 from itertools import groupby
 from typing import Any, TextIO
@@ -17,6 +17,7 @@ from scoutfs.repair.repair import Repaired
 from scoutfs.repair.suspect_inodes import Reason
 from scoutfs.storage import Device
 from scoutfs.tools.json_output import json_line, json_name
+from scoutfs.tools.progress import Show
 from scoutfs.tools.reading.problems import OVERWRITTEN, UNPROVEN
 
 SHOWN = 5
@@ -42,7 +43,6 @@ _REASONS = {
     Reason.UNPROVEN: UNPROVEN,
 }
 _WIDTH = 110
-_BAR = 40
 _INTERVAL = 0.25
 
 
@@ -187,40 +187,29 @@ def _verdict(outcome: Outcome, repairs: bool) -> str:
     return f"no damage found{noted}{checked}"
 
 
-class ProgressBar:
-    """The progress display of a check: a bar that is redrawn in place or, with `as_lines`, one line per update.
+def progress_on_bar(show: Show, title: str) -> Callable[[Progress], None]:
+    """Return a callback that shows the progress of a check on a bar."""
 
-    Nothing is shown if `stream` is None.
-    """
+    def update(progress: Progress) -> None:
+        again = "" if progress.walk == 1 else f", pass {progress.walk} to locate the damage"
+        show(title + again, progress.blocks, _expected(progress))
 
-    def __init__(self, stream: TextIO | None, path: str, *, as_lines: bool = False) -> None:
-        self._stream = stream
-        self._path = path
-        self._as_lines = as_lines
-        self._next = time.monotonic() + _INTERVAL
-        self._drawn = False
+    return update
 
-    def __call__(self, progress: Progress) -> None:
-        now = time.monotonic()
-        if self._stream is None or now < self._next:
-            return
-        self._next = now + _INTERVAL
-        expected = max(progress.expected, progress.blocks, 1)
-        if self._as_lines:
-            self._write(f"{progress.walk} {progress.blocks} {expected} {self._path}\n")
-        else:
-            done = _BAR * progress.blocks // expected
-            again = "" if progress.walk == 1 else f", pass {progress.walk} to locate the damage"
-            bar = "=" * done + " " * (_BAR - done)
-            self._write(f"\r{self._path}: [{bar}] {100 * progress.blocks // expected:3}%{again}\x1b[K")
-            self._drawn = True
 
-    def end(self) -> None:
-        """Erase the progress line."""
-        if self._drawn:
-            self._write("\r\x1b[K")
+def progress_as_lines(stream: TextIO, path: str) -> Callable[[Progress], None]:
+    """Return a callback that writes the progress of a check for fsck(8), a few times a second."""
+    next_line = time.monotonic() + _INTERVAL
 
-    def _write(self, text: str) -> None:
-        # The loss of the terminal must not end a repair before it has written its report.
-        with suppress(OSError):
-            print(text, end="", file=self._stream, flush=True)
+    def update(progress: Progress) -> None:
+        nonlocal next_line
+        if (now := time.monotonic()) >= next_line:
+            next_line = now + _INTERVAL
+            with suppress(OSError):  # the loss of the reader must not end a repair
+                print(progress.walk, progress.blocks, _expected(progress), path, file=stream, flush=True)
+
+    return update
+
+
+def _expected(progress: Progress) -> int:
+    return max(progress.expected, progress.blocks, 1)

@@ -1,6 +1,5 @@
 """`scoutfs metrics`: export statistics about volumes and nodes to Prometheus."""
 
-import argparse
 import errno
 import socket
 import sys
@@ -11,8 +10,8 @@ from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
 
 lazy import prometheus_client as client
 
-from scoutfs.errors import ScoutfsError
-from scoutfs.tools.arguments import BadValue
+from scoutfs.errors import BadValue, ScoutfsError
+from scoutfs.host.amounts import parse_number, parse_seconds
 from scoutfs.tools.host_names import resolve, split_port
 from scoutfs.tools.parser import CommandParser, Omitted
 from scoutfs.tools.status.gather import read_reports
@@ -130,10 +129,10 @@ def _parser() -> CommandParser:
     parser.add_argument(
         "-t",
         "--timeout",
-        type=float,
+        type=parse_seconds,
         default=5.0,
-        metavar="SECONDS",
-        help="maximum time to read all mounts (default 5)",
+        metavar="DURATION",
+        help="maximum time to read all mounts (default 5s)",
     )
     parser.add_mount("directory", "DIR", "mount point of a volume", omitted=Omitted.ALL, accepts_device=True)
     return parser
@@ -141,9 +140,7 @@ def _parser() -> CommandParser:
 
 def _address(text: str) -> tuple[str, int]:
     host, port = split_port(text)
-    if not host or not port or not port.isascii() or not port.isdigit() or int(port) > 65535:
-        raise argparse.ArgumentTypeError(f"'{text}' is not ADDRESS:PORT, such as 127.0.0.1:9791 or [::1]:9791")
-    try:
-        return resolve(host, ["127.0.0.1"]), int(port)
-    except BadValue as error:
-        raise argparse.ArgumentTypeError(str(error)) from error
+    if not host or not port or not port.isdecimal():
+        raise BadValue(f"'{text}' is not ADDRESS:PORT, such as 127.0.0.1:9791 or [::1]:9791")
+    number = parse_number(port, most=65535)
+    return resolve(host, ["127.0.0.1"]), number

@@ -5,9 +5,10 @@ from collections.abc import Sequence
 
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.format import ioctl as abi
+from scoutfs.host.amounts import parse_number
 from scoutfs.ioctl.client import ROOM, MountedPath
 from scoutfs.tools.json_output import json_line
-from scoutfs.tools.mounted.arguments import OPERATIONS, add_mount, mount_parser, number
+from scoutfs.tools.mounted.arguments import OPERATIONS, add_mount, mount_parser
 from scoutfs.tools.reading.arguments import add_json
 
 _DESCRIPTION = """\
@@ -21,9 +22,9 @@ _EXAMPLES = """\
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command; return the exit status."""
     parser = mount_parser("scoutfs data-waiting", description=_DESCRIPTION, examples=_EXAMPLES)
-    parser.add_argument("-I", "--inode", metavar="INO", type=number, required=True, help="inode to start at")
+    parser.add_argument("-I", "--inode", metavar="INO", type=parse_number, required=True, help="inode to start at")
     parser.add_argument(
-        "-B", "--block", metavar="BLOCK", type=number, required=True, help="block of that inode to start after"
+        "-B", "--block", metavar="BLOCK", type=parse_number, required=True, help="block of that inode to start after"
     )
     add_json(parser)
     add_mount(parser)

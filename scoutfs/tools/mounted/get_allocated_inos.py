@@ -4,9 +4,10 @@ import argparse
 from collections.abc import Sequence
 
 from scoutfs.format import ioctl as abi
+from scoutfs.host.amounts import parse_number
 from scoutfs.ioctl.client import ROOM, MountedPath
 from scoutfs.tools.json_output import json_line
-from scoutfs.tools.mounted.arguments import add_mount, mount_parser, number
+from scoutfs.tools.mounted.arguments import add_mount, mount_parser
 from scoutfs.tools.reading.arguments import add_json
 
 _DESCRIPTION = """\
@@ -19,7 +20,7 @@ _EXAMPLES = """\
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command; return the exit status."""
     parser = mount_parser("scoutfs get-allocated-inos", description=_DESCRIPTION, examples=_EXAMPLES)
-    parser.add_argument("-i", "--ino", metavar="INO", type=number, required=True, help="first inode number")
+    parser.add_argument("-i", "--ino", metavar="INO", type=parse_number, required=True, help="first inode number")
     parser.add_argument("-s", "--single", action="store_true", help="check only INO itself")
     add_json(parser)
     add_mount(parser)

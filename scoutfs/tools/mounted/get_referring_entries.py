@@ -9,10 +9,11 @@ from collections.abc import Iterator, Sequence
 
 from scoutfs.files.namespace.links import Link
 from scoutfs.format import ioctl as abi
+from scoutfs.host.amounts import parse_number
 from scoutfs.host.quoting import quoting
 from scoutfs.ioctl.client import ROOM, MountedPath
 from scoutfs.tools.json_output import entry_type, json_line, json_name
-from scoutfs.tools.mounted.arguments import add_mount, mount_parser, number
+from scoutfs.tools.mounted.arguments import add_mount, mount_parser
 from scoutfs.tools.reading.arguments import add_json
 
 _DESCRIPTION = """\
@@ -28,7 +29,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser = mount_parser("scoutfs get-referring-entries", description=_DESCRIPTION, examples=_EXAMPLES)
     add_json(parser)
     add_mount(parser)
-    parser.add_argument("ino", metavar="INO", type=number, help="inode number")
+    parser.add_argument("ino", metavar="INO", type=parse_number, help="inode number")
     return parser.run(argv, _run)
 
 

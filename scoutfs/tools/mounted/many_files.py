@@ -1,7 +1,6 @@
-"""Support for commands that process many files on a mount: common options, list parsing and per-file reporting.
+"""Support for commands that process many files on a mount: common options and per-file reporting.
 
-An entry in a list has the fields VERSION, ARCHIVE and FILE, or the subset that the command needs.  Fields are separated
-by tabs and entries by newlines.  With -0, every field is terminated by a zero byte instead.
+An entry in a list has the fields VERSION, ARCHIVE and FILE, or the subset that the command needs.
 """
 
 import argparse
@@ -10,13 +9,14 @@ import os
 import re
 import stat
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.items import NUMBER_MAX
 from scoutfs.ioctl.client import MountedPath
 from scoutfs.tools.json_output import json_line, json_name
+from scoutfs.tools.path_lists import listed_rows
 from scoutfs.tools.progress import Advance, shown_progress
 from scoutfs.tools.reading.arguments import Parser, add_json
 from scoutfs.tools.reading.problems import Problems
@@ -24,8 +24,6 @@ from scoutfs.tools.reading.problems import Problems
 STATUS = "0 on success, 1 if any file fails, 64 for a usage error, 130 if interrupted"
 
 _VERSION = re.compile(r"(0|[1-9][0-9]{0,19})(?:@([1-9][0-9]{0,19}))?")
-_FIELD_MAX = 1 << 16
-"""Limit on the bytes read without finding a terminator.  No valid entry is this long."""
 
 
 class ListedFile(NamedTuple):
@@ -90,7 +88,10 @@ def for_each_file(
         parser.error("give the files either as operands or with --files-from")
     problems = Problems(parser.prog.removeprefix("scoutfs "))
     count = len(args.operands)
-    rows = ([file] for file in args.operands) if count else listed_rows(args.files_from, len(names), null=args.null)
+    # `release` and `stage` take the list's word for what is archived, unless they have the archive to look at.
+    discards_data = "archive_dir" in args and not args.archive_dir
+    listed = listed_rows(args.files_from, len(names), null=args.null, discards_data=discards_data)
+    rows = ([file] for file in args.operands) if count else listed
     prints_to_terminal = (prints or args.json) and sys.stdout.isatty()
     with shown_progress(lambda: count or None, wanted=not prints_to_terminal) as advance:
         for row in rows:
@@ -131,31 +132,3 @@ def _entry(row: Sequence[str], names: Sequence[str]) -> ListedFile:
     if not found or int(found[1]) > NUMBER_MAX:
         raise ScoutfsError(f"{fields['VERSION']!r} is not a version; see scoutfs data-versions FILE", errno.EINVAL)
     return entry._replace(version=int(found[1]), ino=int(found[2]) if found[2] else None)
-
-
-def listed_rows(path: str, width: int, *, null: bool) -> Iterator[list[str]]:
-    """Read a list of files ("-" for standard input) and yield the fields of each entry.  Raises ScoutfsError.
-
-    width: the number of fields in an entry
-    null: True if every field is terminated by a zero byte
-    """
-    rest = b""
-    row: list[str] = []
-    try:
-        with open(0 if path == "-" else path, "rb", buffering=0, closefd=path != "-") as source:
-            while len(rest) < _FIELD_MAX:
-                data = os.read(source.fileno(), _FIELD_MAX)
-                if not data:
-                    break
-                *pieces, rest = (rest + data).split(b"\0" if null else b"\n")
-                for piece in map(os.fsdecode, pieces):
-                    row += [piece] if null or width == 1 else piece.split("\t")
-                    if len(row) == width or not null:
-                        yield row
-                        row = []
-    except OSError as error:
-        raise ScoutfsError(f"{path}: {error.strerror}", error.errno or errno.EIO) from error
-    # Never process a truncated name: it could be the name of a different file.
-    if rest or row:
-        end = "a zero byte after each field" if null else "a newline, or the list needs -0"
-        raise ScoutfsError(f"{path}: the last entry is incomplete, and was skipped: it lacks {end}", errno.EINVAL)

@@ -7,8 +7,9 @@ from collections.abc import Sequence
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format import ioctl as abi
+from scoutfs.host.amounts import parse_size
 from scoutfs.ioctl.client import MountedPath
-from scoutfs.tools.mounted.arguments import mount_parser, size
+from scoutfs.tools.mounted.arguments import mount_parser
 
 _DESCRIPTION = """\
 Move blocks of 4 KiB from one file into a hole of another file, or past its EOF.  FROM keeps its size and gets a hole.
@@ -23,11 +24,15 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser = mount_parser("scoutfs move-blocks", description=_DESCRIPTION, examples=_EXAMPLES)
     parser.add_argument("source", metavar="FROM", help="source file")
     parser.add_argument(
-        "-f", "--from-offset", metavar="SIZE", type=size, required=True, help="start of the range in FROM"
+        "-f", "--from-offset", metavar="SIZE", type=parse_size, required=True, help="start of the range in FROM"
     )
-    parser.add_argument("-l", "--length", metavar="SIZE", type=size, required=True, help="length of the range in bytes")
+    parser.add_argument(
+        "-l", "--length", metavar="SIZE", type=parse_size, required=True, help="length of the range in bytes"
+    )
     parser.add_argument("target", metavar="TO", help="target file, on the same mount")
-    parser.add_argument("-t", "--to-offset", metavar="SIZE", type=size, required=True, help="start of the range in TO")
+    parser.add_argument(
+        "-t", "--to-offset", metavar="SIZE", type=parse_size, required=True, help="start of the range in TO"
+    )
     return parser.run(argv, _run)
 
 

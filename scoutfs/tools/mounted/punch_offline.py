@@ -5,8 +5,9 @@ import os
 from collections.abc import Sequence
 
 from scoutfs.format import ioctl as abi
+from scoutfs.host.amounts import parse_size
 from scoutfs.ioctl.client import MountedPath
-from scoutfs.tools.mounted.arguments import add_version, mount_parser, size
+from scoutfs.tools.mounted.arguments import add_version, mount_parser
 
 _DESCRIPTION = """\
 Replace released contents of a file with a hole.  The range must consist of whole blocks of 4 KiB, all of them offline.
@@ -22,9 +23,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser = mount_parser("scoutfs punch-offline", description=_DESCRIPTION, examples=_EXAMPLES)
     add_version(parser)
     parser.add_argument(
-        "-o", "--offset", metavar="SIZE", type=size, required=True, help="start of the range in the file"
+        "-o", "--offset", metavar="SIZE", type=parse_size, required=True, help="start of the range in the file"
     )
-    parser.add_argument("-l", "--length", metavar="SIZE", type=size, required=True, help="length of the range in bytes")
+    parser.add_argument(
+        "-l", "--length", metavar="SIZE", type=parse_size, required=True, help="length of the range in bytes"
+    )
     parser.add_argument("file", metavar="FILE", help="a file on the mount")
     return parser.run(argv, _run)
 

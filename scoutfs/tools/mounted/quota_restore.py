@@ -21,7 +21,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(args: argparse.Namespace) -> int:
-    rules = [parse_rule(line) for line in sys.stdin if line.strip()]
+    rules = [parse_rule(line) for line in sys.stdin.read().removeprefix("\ufeff").splitlines() if line.strip()]
     with MountedVolume(args.path) as volume:
         for rule in ordered(rules, unsorted=args.unsorted):
             volume.add_quota_rule(rule)

@@ -7,9 +7,10 @@ from collections.abc import Sequence
 from scoutfs.errors import ScoutfsError
 from scoutfs.format import ioctl as abi
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE
+from scoutfs.host.amounts import parse_size
 from scoutfs.host.sizes import size_text
 from scoutfs.ioctl.client import MountedPath
-from scoutfs.tools.mounted.arguments import add_mount, mount_parser, size
+from scoutfs.tools.mounted.arguments import add_mount, mount_parser
 
 _DESCRIPTION = """\
 Grow a mounted volume.  Without a size it takes all space on its devices.  Requires root.  Rescan the devices on all
@@ -23,8 +24,8 @@ _EXAMPLES = """\
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command; return the exit status."""
     parser = mount_parser("scoutfs resize-devices", description=_DESCRIPTION, examples=_EXAMPLES)
-    parser.add_argument("-m", "--meta-size", metavar="SIZE", type=size, help="new size for metadata; 0 keeps it")
-    parser.add_argument("-d", "--data-size", metavar="SIZE", type=size, help="new size for data; 0 keeps it")
+    parser.add_argument("-m", "--meta-size", metavar="SIZE", type=parse_size, help="new size for metadata; 0 keeps it")
+    parser.add_argument("-d", "--data-size", metavar="SIZE", type=parse_size, help="new size for data; 0 keeps it")
     add_mount(parser)
     return parser.run(argv, _run)
 

@@ -1,10 +1,11 @@
 """`scoutfs set-attr-x`: change a file's ScoutFS-specific attributes (spec 06 §6.1, §7)."""
 
 import argparse
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
+from scoutfs.host.amounts import parse_number, parse_size
 from scoutfs.ioctl.client import MountedPath
-from scoutfs.tools.mounted.arguments import mount_parser, number, size, time
+from scoutfs.tools.mounted.arguments import mount_parser, time
 from scoutfs.tools.mounted.attributes import ATTRIBUTES, READ_ONLY, TIMES
 
 _DESCRIPTION = """\
@@ -21,12 +22,13 @@ _EXAMPLES = """\
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command; return the exit status."""
     parser = mount_parser("scoutfs set-attr-x", description=_DESCRIPTION, examples=_EXAMPLES)
+    kind: Callable[[str], int]
     for name, letter, what in ATTRIBUTES:
-        kind, metavar = number, "NUMBER"
+        kind, metavar = parse_number, "NUMBER"
         if name in TIMES:
             kind, metavar = time, "SEC.NSEC"
         elif name == "size":
-            kind, metavar = size, "SIZE"
+            kind, metavar = parse_size, "SIZE"
         elif name == "retention":
             kind, metavar = _switch, "0|1"
         elif name in READ_ONLY:
@@ -44,6 +46,4 @@ def _run(args: argparse.Namespace) -> int:
 
 
 def _switch(text: str) -> bool:
-    if text not in ("0", "1"):
-        raise argparse.ArgumentTypeError(f"'{text}' is neither 0 nor 1")
-    return text == "1"
+    return bool(parse_number(text, most=1))

@@ -3,8 +3,9 @@
 import argparse
 from collections.abc import Sequence
 
+from scoutfs.host.amounts import parse_number, parse_size
 from scoutfs.ioctl.client import MountedPath
-from scoutfs.tools.mounted.arguments import mount_parser, number, size, time
+from scoutfs.tools.mounted.arguments import mount_parser, time
 
 _DESCRIPTION = """\
 Set times, size and data version of a file that never had contents, to those of an archived file.  Requires root.  Times
@@ -21,8 +22,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         "-t", "--ctime", metavar="SEC.NSEC", type=time, default=0, help="time of the last status change"
     )
     parser.add_argument("-r", "--crtime", metavar="SEC.NSEC", type=time, default=0, help="creation time")
-    parser.add_argument("-V", "--data-version", metavar="VERSION", type=number, default=0, help="data version")
-    parser.add_argument("-s", "--size", metavar="SIZE", type=size, default=0, help="size")
+    parser.add_argument("-V", "--data-version", metavar="VERSION", type=parse_number, default=0, help="data version")
+    parser.add_argument("-s", "--size", metavar="SIZE", type=parse_size, default=0, help="size")
     parser.add_argument("-o", "--offline", action="store_true", help="mark the contents as offline")
     parser.add_argument("file", metavar="FILE", help="a file on the mount")
     return parser.run(argv, _run)

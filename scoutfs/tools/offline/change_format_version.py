@@ -1,17 +1,17 @@
 """`scoutfs change-format-version`: upgrade the format version of an unmounted volume (spec 01 §8.3)."""
 
+import argparse
 import errno
 import os
 import uuid
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
 
 from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.format.superblock import FORMAT_VERSION_MAX, VERSION_BITS
 from scoutfs.storage import Device, DeviceError, SystemIO
 from scoutfs.storage.super_writes import write_super_block
-from scoutfs.tools.arguments import Option, Refusal, scan_names
+from scoutfs.tools.arguments import Refusal
 from scoutfs.tools.offline.contents import identify_for_writing
 from scoutfs.tools.offline.super_blocks import (
     IsDead,
@@ -23,36 +23,17 @@ from scoutfs.tools.offline.super_blocks import (
     read_super,
     run_offline_command,
 )
+from scoutfs.tools.parser import CommandParser
 
 _COMMAND = "change-format-version"
 
-_OPTIONS = (
-    Option("offline", "F"),
-    Option("format-version", "V", takes_value=True),
-)
-
-_USAGE = f"usage: scoutfs {_COMMAND} {{-F|--offline}} [-V 1|2] META-DEVICE [DATA-DEVICE]"
-
-_HELP = f"""\
-
+_DESCRIPTION = """\
 Upgrade the format version of a volume.  No host may have the volume mounted.  Its files do not change.  A
-volume cannot be downgraded.  For a volume on one device, give only that device.
+volume cannot be downgraded.  After an interruption, run the command again."""
 
-  -F, --offline             confirm that no host has the volume mounted; required
-  -V, --format-version 1|2  new format version (default {FORMAT_VERSION_MAX}, the latest)
-  -h, --help                print this help
-
-After an interruption, run the command again.
-
+_EPILOG = f"""\
 example:
   scoutfs {_COMMAND} --offline /dev/lun"""
-
-
-@dataclass
-class _Request:
-    paths: list[str] = field(default_factory=list)
-    fmt_vers: int = FORMAT_VERSION_MAX
-    offline: bool = False
 
 
 def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None, is_dead: IsDead | None = None) -> int:
@@ -60,29 +41,21 @@ def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None, is_de
     return run_offline_command(_COMMAND, argv, _parse, _upgrade, io, is_dead)
 
 
-def _upgrade(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
-    with _devices(request.paths, io) as (meta, data):
-        _change(meta, data, request.fmt_vers, is_dead)
+def _upgrade(request: argparse.Namespace, io: SystemIO, is_dead: IsDead) -> None:
+    with _devices([request.meta] if request.data is None else [request.meta, request.data], io) as (meta, data):
+        _change(meta, data, request.format_version, is_dead)
 
 
-def _parse(arguments: Sequence[str]) -> _Request:
-    """Parse the command line; raises UsageError."""
-    request = _Request()
-    for name, value in scan_names(arguments, _OPTIONS, _USAGE, _HELP):
-        match name:
-            case "offline":
-                request.offline = True
-            case "format-version":
-                request.fmt_vers = parse_format_version(value)
-            case _:
-                if len(request.paths) == 2:
-                    raise UsageError("more than two device arguments given")
-                request.paths.append(value)
-    if not request.offline:
-        raise UsageError("must specify --offline")
-    if not request.paths:
-        raise UsageError("no metadata device argument given")
-    return request
+def _parse(arguments: Sequence[str]) -> argparse.Namespace:
+    parser = CommandParser(f"scoutfs {_COMMAND}", description=_DESCRIPTION, epilog=_EPILOG)
+    parser.add_usage()
+    add = parser.add_argument
+    add("meta", metavar="META-DEVICE", help="metadata device of the volume, or its only device")
+    add("data", metavar="DATA-DEVICE", nargs="?", help="data device, if the volume has two devices")
+    add("-F", "--offline", action="store_true", required=True, help="confirm that no host has the volume mounted")
+    text = "new format version (default %(default)s, the latest)"
+    add("-V", "--format-version", metavar="1|2", type=parse_format_version, default=FORMAT_VERSION_MAX, help=text)
+    return parser.parse(arguments)
 
 
 @contextmanager

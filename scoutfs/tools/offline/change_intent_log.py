@@ -5,7 +5,6 @@ The setting is the format version bit INTENT_LOG in the metadata device's superb
 
 import errno
 from collections.abc import Collection, Sequence
-from types import MappingProxyType
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.logs import LogTrees
@@ -36,7 +35,7 @@ examples:
   scoutfs change-intent-log on /dev/lun
   scoutfs change-intent-log off /dev/lun"""
 
-_RESULTS = MappingProxyType(
+_RESULTS = frozendict(
     {
         "on": "the intent log is on now; the kernel module and version 0.2.0 of this program refuse the volume",
         "off": "the intent log is off now",

@@ -8,7 +8,6 @@ import errno
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from types import MappingProxyType
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE
@@ -68,7 +67,7 @@ examples:
   scoutfs change-kernel-hosts yes /dev/meta
   scoutfs change-kernel-hosts never /dev/lun"""
 
-_RESULTS = MappingProxyType(
+_RESULTS = frozendict(
     {
         "yes": "hosts with the kernel module share the volume now, so its traffic is open: use a firewall",
         "no": "no hosts with the kernel module share the volume now, but the module can mount it",

@@ -1,20 +1,19 @@
 """`scoutfs change-quorum-config`: replace all quorum slots of a volume (spec 01 §8.1, §8.2; spec 07 §4, §4.5)."""
 
+import argparse
 import errno
 import sys
 import uuid
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 
 from scoutfs.advice import confirm_dead_advice
 from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.format.block import BlockError
-from scoutfs.format.quorum import QuorumConfig, SlotAddress, config_to_struct
+from scoutfs.format.quorum import QuorumConfig, config_to_struct
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.storage import Device, SystemIO
 from scoutfs.storage.confirmations import confirmed
 from scoutfs.storage.super_writes import write_super_block
-from scoutfs.tools.arguments import Option, scan_names
 from scoutfs.tools.offline.change_kernel_hosts import module_obstacle
 from scoutfs.tools.offline.contents import identify_for_writing
 from scoutfs.tools.offline.crashed_nodes import end_nodes, recorded_nodes, refuse_living
@@ -27,51 +26,25 @@ from scoutfs.tools.offline.super_blocks import (
     read_meta_super,
     run_offline_command,
 )
-from scoutfs.tools.quorum_slots import add_slot, resolve_slots, slot_lines, slot_warnings
+from scoutfs.tools.parser import CommandParser, Omitted
+from scoutfs.tools.quorum_slots import add_slots, resolve_slots, slot_lines, slot_warnings
+lazy from scoutfs.tools.member import change_slots
 
 _COMMAND = "change-quorum-config"
 
-_OPTIONS = (
-    Option("offline", "F"),
-    Option("quorum-slot", "Q", takes_value=True),
-    Option("dry-run", "n"),
-    Option("force"),
-    Option("path", "p", takes_value=True),
-)
-
-_USAGE = "usage: scoutfs change-quorum-config [-F|--offline] -Q NR,ADDRESS,PORT... META-DEVICE"
-
-_HELP = """\
-
+_DESCRIPTION = """\
 Replace all quorum slots of a volume with the given ones.  For a volume on one device, META-DEVICE is
 that device.  Without --offline, the volume must be mounted on this host, META-DEVICE may be a mount
 point, and the change is made online, as by the member command.
 
-  -F, --offline                      confirm that no host has the volume mounted
-      --force                        with --offline: confirm that the recorded nodes have crashed;
-                                     without it: accept too few running members
-  -Q, --quorum-slot NR,ADDRESS,PORT  a slot, 0 to 14, and the address and port of its member; ADDRESS
-                                     is IPv4, IPv6, or a host name that is resolved now
-  -n, --dry-run                      with --offline: check and print the result, but change nothing
-  -p, --path META-DEVICE             same as the operand
-  -h, --help                         print this help
-
 With --offline, the command fails if the volume records a node that is not known to be dead.  After a
 crash, make sure that the old hosts are powered off or have rebooted, and add --force.  The command
-then fails only if a node shows a sign of life.  The next mount recovers all that was synced.
+then fails only if a node shows a sign of life.  The next mount recovers all that was synced."""
 
+_EPILOG = """\
 examples:
   scoutfs change-quorum-config -Q 0,10.0.0.1,23450 -Q 1,10.0.0.2,23450 /mnt/scoutfs
   scoutfs change-quorum-config --offline -Q 0,10.0.0.1,23450 -Q 1,10.0.0.2,23450 /dev/lun"""
-
-
-@dataclass
-class _Request:
-    slots: dict[int, SlotAddress] = field(default_factory=dict)
-    paths: list[str] = field(default_factory=list)
-    offline: bool = False
-    dry_run: bool = False
-    force: bool = False
 
 
 def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None, is_dead: IsDead | None = None) -> int:
@@ -79,37 +52,32 @@ def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None, is_de
     return run_offline_command(_COMMAND, argv, _parse, _change, io, is_dead)
 
 
-def _parse(arguments: Sequence[str]) -> _Request:
+def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     """Parse the command line and check everything that does not need the device; raises UsageError."""
-    request = _Request()
-    for name, value in scan_names(arguments, _OPTIONS, _USAGE, _HELP):
-        match name:
-            case "offline":
-                request.offline = True
-            case "quorum-slot":
-                add_slot(request.slots, value)
-            case "dry-run":
-                request.dry_run = True
-            case "force":
-                request.force = True
-            case _:  # an operand, or -p
-                if request.paths:
-                    raise UsageError("more than one metadata device argument given")
-                request.paths.append(value)
+    usage = "%(prog)s [-F|--offline] -Q NR,ADDRESS,PORT... [-n] [--force] [-p] META-DEVICE"
+    parser = CommandParser(f"scoutfs {_COMMAND}", usage=usage, description=_DESCRIPTION, epilog=_EPILOG)
+    parser.add_usage()
+    add_slots(parser)
+    add = parser.add_argument
+    add("-F", "--offline", action="store_true", help="confirm that no host has the volume mounted")
+    text = "with --offline: confirm that the recorded nodes have crashed; without it: accept too few running members"
+    add("--force", action="store_true", help=text)
+    add("-n", "--dry-run", action="store_true", help="with --offline: check and print the result, but change nothing")
+    text = "metadata device of the volume, or its mount point"
+    parser.add_mount("paths", "META-DEVICE", text, omitted=Omitted.ERROR, accepts_device=True, is_repeated=True)
+    request = parser.parse(arguments)
+    if len(request.paths) > 1:
+        raise UsageError("more than one metadata device argument given")
     if not request.offline and (request.dry_run or not request.slots):
         raise UsageError("must specify --offline")
     request.slots = resolve_slots(request.slots)
-    if not request.paths:
-        raise UsageError("no metadata device argument given")
     return request
 
 
-def _change(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
+def _change(request: argparse.Namespace, io: SystemIO, is_dead: IsDead) -> None:
     """Change the slots online or, with --offline, check the volume and rewrite its superblock.  Raises ScoutfsError."""
     path = request.paths[0]
     if not request.offline:
-        from scoutfs.tools.member import change_slots
-
         change_slots(path, request.slots, force=request.force)
         return
     with open_device(path, "meta", io, read_only=request.dry_run) as device:
@@ -142,7 +110,7 @@ def _change(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
 
 
 def _crashed_nodes(
-    device: Device, old: SuperBlock, request: _Request, is_dead: IsDead, refusal: ScoutfsError
+    device: Device, old: SuperBlock, request: argparse.Namespace, is_dead: IsDead, refusal: ScoutfsError
 ) -> dict[int, str]:
     """Return {rid: address} for the recorded nodes if all of them count as dead.  Otherwise raise ScoutfsError.
 

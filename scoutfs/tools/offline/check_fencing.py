@@ -11,6 +11,7 @@ from enum import IntEnum
 from typing import cast
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.host.amounts import parse_seconds
 from scoutfs.storage import Device, Sharing, SystemIO
 from scoutfs.storage.reservations.logical_units import NoReservations
 from scoutfs.storage.reservations.reservation_rules import ReservationError, Reserved
@@ -121,7 +122,11 @@ def _parser() -> CommandParser:
     parser.add_argument("devices", metavar="DEVICE", nargs="+", help="whole SCSI, NVMe or multipath device")
     parser.add_argument("--restart", action="store_true", help="prompt you to restart the storage, then check the keys")
     parser.add_argument(
-        "--timeout", type=float, default=300.0, metavar="SECONDS", help="time to wait for the other host (default 300)"
+        "--timeout",
+        type=parse_seconds,
+        default=300.0,
+        metavar="DURATION",
+        help="time to wait for the other host (default 5min)",
     )
     parser.add_argument("--json", action="store_true", help="print the result as JSON")
     return parser

@@ -1,21 +1,21 @@
 """`mkfs.scoutfs` and `scoutfs mkfs`: create a volume on one or two devices (spec 01 §6)."""
 
+import argparse
 import errno
 import os
-import re
 import secrets
 import sys
 import time
 import uuid
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
-from scoutfs.errors import ScoutfsError, UsageError
+from scoutfs.errors import BadValue, ScoutfsError, UsageError
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE
-from scoutfs.format.quorum import SlotAddress
 from scoutfs.format.superblock import FORMAT_VERSION_MAX
+from scoutfs.host.amounts import parse_count, parse_number, parse_size
 from scoutfs.host.sizes import size_text
 from scoutfs.host.standard_streams import open_missing_streams
 from scoutfs.keys.volume_keys import new_record
@@ -32,17 +32,7 @@ from scoutfs.storage.creation import (
     write_volume,
 )
 from scoutfs.storage.signatures import probe
-from scoutfs.tools.arguments import (
-    BadValue,
-    Information,
-    Option,
-    expand_devices,
-    parse_number,
-    parse_size,
-    run_command,
-    scan,
-    version,
-)
+from scoutfs.tools.arguments import expand_devices, run_command
 from scoutfs.tools.json_output import json_address, json_id, json_line, json_name
 from scoutfs.tools.offline.change_kernel_hosts import (
     KERNEL_META_SIZE_MIN,
@@ -62,7 +52,8 @@ from scoutfs.tools.offline.fencing_method import (
 )
 from scoutfs.tools.offline.live_mounts import refuse_mounted
 from scoutfs.tools.offline.super_blocks import parse_format_version
-from scoutfs.tools.quorum_slots import add_slot, resolve_slots, slot_lines, slot_warnings
+from scoutfs.tools.parser import CommandParser
+from scoutfs.tools.quorum_slots import add_slots, resolve_slots, slot_lines, slot_warnings
 from scoutfs.tools.wrong_paths import refuse_directory
 
 SIZE_MIN = 256 << 20
@@ -79,96 +70,29 @@ _MAP_TWO_DEVICES = f"{MODULE_NEEDS_TWO_DEVICES}: give two, such as two linear ma
 
 _CANNOT_GROW = "On one device, the metadata cannot grow later.  For more files, run mkfs again with -f --files NUMBER."
 
-_OPTIONS = (
-    Option("quorum-slot", "Q", takes_value=True),
-    Option("force", "f"),
-    Option("allow-small-size", "A"),
-    Option("max-meta-size", "m", takes_value=True),
-    Option("max-data-size", "d", takes_value=True),
-    Option("data-alloc-zone-blocks", "z", takes_value=True),
-    Option("format-version", "V", takes_value=True),
-    Option("metadata-size", takes_value=True),
-    Option("files", "N", takes_value=True),
-    Option("root-owner", takes_value=True),
-    Option("fencing", takes_value=True),
-    Option("kernel-hosts"),
-    Option("intent-log"),
-    Option("no-intent-log"),
-    Option("quiet", "q"),
-    Option("json"),
-    Option("version"),
-    Option("usage"),
-    Option("help", "h"),
-)
-
 _USAGE = """\
-usage: {program} [OPTION...] -Q NR,ADDRESS,PORT... META-DEVICE DATA-DEVICE
-       {program} [OPTION...] -Q NR,ADDRESS,PORT... [--files NUMBER] DEVICE"""
+%(prog)s [OPTION...] -Q NR,ADDRESS,PORT... META-DEVICE DATA-DEVICE
+       %(prog)s [OPTION...] -Q NR,ADDRESS,PORT... [--files NUMBER] DEVICE"""
 
-_HELP = """\
-
+_DESCRIPTION = """\
 Create a ScoutFS volume on one or two devices.  A device can be a block device or a regular file.
 As in the other commands, two devices can also be given as -m META-DEVICE DATA-DEVICE.
+Give at least one quorum slot, and three or five to tolerate failures.  All use the same address family."""
 
-  -Q, --quorum-slot NR,ADDRESS,PORT  a quorum slot, 0 to 14, and the address and port of its member;
-                                     at least one; use three or five to tolerate failures
-  -f, --force                        overwrite existing contents; twice: even a volume that other hosts
-                                     may have mounted; a device that is in use on this host is refused
-  -A, --allow-small-size             allow less than 256 MiB of metadata or data, or less than 64 GiB
-                                     with --kernel-hosts
-  -m, --max-meta-size SIZE           use at most SIZE for metadata, rounded down to 64 KiB
-  -d, --max-data-size SIZE           use at most SIZE for data, rounded down to 4 KiB
-  -N, --files NUMBER                 on one device: size the metadata for NUMBER files, such as 500K
-                                     or 20M; on two: check that it holds them
-      --metadata-size SIZE           on one device: SIZE for metadata, rounded down to 64 KiB
-  -z, --data-alloc-zone-blocks NR    size of the zones in which nodes allocate data, in 4 KiB blocks
-  -V, --format-version 1|2           format version (default 2)
-      --root-owner UID:GID           owner of the root directory (default 0:0)
-      --fencing METHOD               reservations: built in, by the persistent reservations of SCSI or
-                                     NVMe devices; daemon: by scoutfs-fenced; auto (default):
-                                     reservations if they work
-      --kernel-hosts                 hosts with the kernel module will mount the volume too; implies
-                                     --no-intent-log, --fencing daemon, and no key for the traffic
-                                     between the nodes; needs two devices of 64 GiB
-      --intent-log                   give each node a log that makes fsync fast (default)
-      --no-intent-log                make each fsync a commit
-  -q, --quiet                        print only errors and warnings
-      --json                         print the result as JSON
-  -h, --help                         print this help
-      --version                      print the version, like -V without other arguments
-
-ADDRESS is an IPv4 or IPv6 address, or a host name that is resolved now.  All slots use the same family.
-SIZE is in bytes, or has a suffix K, M, G, T or P (powers of 1024).
+_EPILOG = """\
+SIZE is in bytes, or has a unit, as in 64K or 1.5GiB (powers of 1024).
 
 On one device, the metadata is at the start and the data follows.  The metadata cannot grow later.
-It gets 4% and at least 384 MiB, but at most half of the device, rounded down to 1 MiB.
+It gets 4%% and at least 384 MiB, but at most half of the device, rounded down to 1 MiB.
 
 examples:
-  {program} -Q 0,10.0.0.1,23450 -Q 1,10.0.0.2,23450 -Q 2,10.0.0.3,23450 /dev/lun
-  {program} -Q 0,fd00::1,23450 -Q 1,host-b,23450 -Q 2,host-c,23450 /dev/meta /dev/data
-  truncate -s 10G image; {program} -Q 0,127.0.0.1,23450 --root-owner $(id -u):$(id -g) image"""
+  %(prog)s -Q 0,10.0.0.1,23450 -Q 1,10.0.0.2,23450 -Q 2,10.0.0.3,23450 /dev/lun
+  %(prog)s -Q 0,fd00::1,23450 -Q 1,host-b,23450 -Q 2,host-c,23450 /dev/meta /dev/data
+  truncate -s 10G image; %(prog)s -Q 0,127.0.0.1,23450 --root-owner $(id -u):$(id -g) image"""
 
 
-@dataclass
-class _Request:
+class _Request(argparse.Namespace):
     """The parsed command line of mkfs.  Sizes are in bytes, and 0 if they were not given."""
-
-    slots: dict[int, SlotAddress] = field(default_factory=dict)
-    paths: list[str] = field(default_factory=list)
-    force: int = 0
-    allow_small: bool = False
-    meta_limit: int = 0
-    data_limit: int = 0
-    metadata_size: int = 0
-    files: int = 0
-    zone_blocks: int = 0
-    fmt_vers: int = FORMAT_VERSION_MAX
-    root_owner: tuple[int, int] | None = None
-    fencing: str = AUTO
-    kernel_hosts: bool = False
-    intent_log: bool | None = None
-    quiet: bool = False
-    json: bool = False
 
     @property
     def has_intent_log(self) -> bool:
@@ -187,28 +111,26 @@ def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> in
     argv: the arguments of `scoutfs mkfs`, or None to run as `mkfs.scoutfs` with the process's arguments
     """
     open_missing_streams()
-    program = "mkfs" if argv is not None else os.path.basename(sys.argv[0])
-    # Errors say `mkfs`, like the kernel module's tool.  Examples cannot, because that command belongs to util-linux.
-    command_name = program if argv is None else "scoutfs mkfs"
+    program = "mkfs.scoutfs" if argv is None else "scoutfs mkfs"
     arguments = list(sys.argv[1:] if argv is None else argv)
 
     def body() -> int:
-        _make(_parse(arguments, command_name), io or SystemIO(), os.environ)
+        _make(_parse(arguments, program), io or SystemIO(), os.environ)
         return 0
 
-    return run_command("mkfs", program, body)
+    try:
+        return run_command("mkfs", program, body)
+    except SystemExit as end:  # the parser has printed its help or an error
+        return int(end.code or 0)
 
 
 def _parse(arguments: Sequence[str], program: str) -> _Request:
     """Parse the command line and check everything that does not need the devices; raises UsageError."""
-    request = _Request()
     if list(arguments) == ["-V"]:
         arguments = ["--version"]
-    for option, value in scan(expand_devices(arguments, ambiguous=True), _OPTIONS):
-        _take(request, option.name if option else "", value, program)
+    request = _Request(**vars(_parser(program).parse(expand_devices(arguments, ambiguous=True))))
+    request.paths = [request.meta] if request.data is None else [request.meta, request.data]
     request.slots = resolve_slots(request.slots)
-    if not request.paths:
-        raise UsageError("no metadata device argument given")
     if request.metadata_size and len(request.paths) == 2:
         raise UsageError("--metadata-size is only valid for a volume on one device")
     if request.metadata_size and request.files:
@@ -224,66 +146,53 @@ def _parse(arguments: Sequence[str], program: str) -> _Request:
     return request
 
 
-def _take(request: _Request, name: str, value: str, program: str) -> None:
-    match name:
-        case "quorum-slot":
-            add_slot(request.slots, value)
-        case "force":
-            request.force += 1
-        case "allow-small-size":
-            request.allow_small = True
-        case "max-meta-size":
-            request.meta_limit = _rounded(value, "Meta dev size", LARGE_BLOCK_SIZE)
-        case "max-data-size":
-            request.data_limit = _rounded(value, "Data dev size", SMALL_BLOCK_SIZE)
-        case "metadata-size":
-            request.metadata_size = _rounded(value, "Metadata size", LARGE_BLOCK_SIZE)
-        case "files":
-            request.files = _file_count(value)
-        case "data-alloc-zone-blocks":
-            request.zone_blocks = parse_number(value)
-            if not request.zone_blocks:
-                raise UsageError("must provide non-zero data-alloc-zone-blocks")
-        case "format-version":
-            request.fmt_vers = parse_format_version(value)
-        case "root-owner":
-            request.root_owner = _owner(value)
-        case "fencing":
-            if value not in (AUTO, RESERVATIONS, DAEMON):
-                raise BadValue(f"fencing '{value}' is not one of {AUTO}, {RESERVATIONS} and {DAEMON}")
-            request.fencing = value
-        case "kernel-hosts":
-            request.kernel_hosts = True
-        case "intent-log" | "no-intent-log":
-            request.intent_log = name == "intent-log"
-        case "quiet":
-            request.quiet = True
-        case "json":
-            request.json = True
-        case "version":
-            raise Information(version())
-        case "usage":
-            raise Information(_USAGE.format(program=program))
-        case "help":
-            raise Information((_USAGE + "\n" + _HELP).format(program=program))
-        case _:
-            if len(request.paths) == 2:
-                raise UsageError("more than two arguments given")
-            request.paths.append(value)
+def _parser(program: str) -> CommandParser:
+    parser = CommandParser(program, usage=_USAGE, description=_DESCRIPTION, epilog=_EPILOG)
+    parser.add_usage()
+    parser.add_version("--version")
+    add_slots(parser)
+    add = parser.add_argument
+    add("meta", metavar="DEVICE", help="the metadata device, or the only device")
+    add("data", metavar="DATA-DEVICE", nargs="?", help="the data device")
+    text = "overwrite existing contents; twice: even a volume that other hosts may have mounted"
+    add("-f", "--force", action="count", default=0, help=f"{text}; a device that is in use on this host is refused")
+    text = "allow less than 256 MiB of metadata or data, or less than 64 GiB with --kernel-hosts"
+    add("-A", "--allow-small-size", dest="allow_small", action="store_true", help=text)
+    for names, dest, what, unit, text in (
+        (("-m", "--max-meta-size"), "meta_limit", "Meta dev size", LARGE_BLOCK_SIZE, "use at most SIZE for metadata"),
+        (("-d", "--max-data-size"), "data_limit", "Data dev size", SMALL_BLOCK_SIZE, "use at most SIZE for data"),
+        (("--metadata-size",), "metadata_size", "Metadata size", LARGE_BLOCK_SIZE, "on one device: SIZE for metadata"),
+    ):
+        text += f", rounded down to {size_text(unit)}"
+        add(*names, dest=dest, metavar="SIZE", type=partial(_rounded, what=what, unit=unit), default=0, help=text)
+    text = "on one device: size the metadata for NUMBER files, such as 500K or 20M; on two: check that it holds them"
+    add("-N", "--files", metavar="NUMBER", type=partial(parse_count, least=1), default=0, help=text)
+    text = "size of the zones in which nodes allocate data, in 4 KiB blocks"
+    blocks = partial(parse_number, least=1)
+    add("-z", "--data-alloc-zone-blocks", dest="zone_blocks", metavar="NR", type=blocks, default=0, help=text)
+    text = "format version (default %(default)s); -V without other arguments is --version"
+    add("-V", "--format-version", metavar="1|2", type=parse_format_version, default=FORMAT_VERSION_MAX, help=text)
+    add("--root-owner", metavar="UID:GID", type=_owner, help="owner of the root directory (default 0:0)")
+    text = "reservations: built in, by the persistent reservations of SCSI or NVMe devices; daemon: by scoutfs-fenced"
+    text += "; auto (default): reservations if they work"
+    add("--fencing", metavar="METHOD", choices=(AUTO, RESERVATIONS, DAEMON), default=AUTO, help=text)
+    text = "hosts with the kernel module will mount the volume too; implies --no-intent-log, --fencing daemon"
+    text += ", and no key for the traffic between the nodes; needs two devices of 64 GiB"
+    add("--kernel-hosts", action="store_true", help=text)
+    text = "give each node a log that makes fsync fast (default), or make each fsync a commit"
+    add("--intent-log", action=argparse.BooleanOptionalAction, help=text)
+    add("-q", "--quiet", action="store_true", help="print only errors and warnings")
+    add("--json", action="store_true", help="print the result as JSON")
+    return parser
 
 
 def _owner(value: str) -> tuple[int, int]:
-    uid, colon, gid = value.partition(":")
-    if not colon or any(not re.fullmatch("[0-9]{1,10}", text) or int(text) > _ID_MAX for text in (uid, gid)):
-        raise BadValue(f"root-owner '{value}' is not in the form UID:GID, such as {os.getuid()}:{os.getgid()}")
-    return int(uid), int(gid)
-
-
-def _file_count(value: str) -> int:
-    match = re.fullmatch("([1-9][0-9]{0,14})([KMG]?)", value.upper())
-    if not match:
-        raise BadValue(f"files '{value}' is not a whole number such as 300000, 500K or 20M")
-    return int(match[1]) * {"": 1, "K": 10**3, "M": 10**6, "G": 10**9}[match[2]]
+    uid, _, gid = value.partition(":")
+    try:
+        return parse_number(uid, most=_ID_MAX), parse_number(gid, most=_ID_MAX)
+    except BadValue as error:
+        example = f"{os.getuid()}:{os.getgid()}"
+        raise BadValue(f"'{value}' is not in the form UID:GID, such as {example}, without leading zeros") from error
 
 
 def _rounded(value: str, what: str, unit: int) -> int:
@@ -346,7 +255,7 @@ def _make(request: _Request, io: SystemIO, environment: Mapping[str, str]) -> No
             fsid,
             uuid_.bytes,
             created,
-            request.fmt_vers,
+            request.format_version,
             meta_size // LARGE_BLOCK_SIZE,
             data_blocks,
             request.slots,

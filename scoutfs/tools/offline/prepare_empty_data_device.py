@@ -1,12 +1,12 @@
 """`scoutfs prepare-empty-data-device`: replace the data device of an unmounted volume (spec 01 §8.4)."""
 
+import argparse
 import errno
 import secrets
 import uuid
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 
-from scoutfs.errors import ScoutfsError, UsageError
+from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import DATA_START_BLKNO, LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE, build, seal
 from scoutfs.format.generation import GENERATION_TAG_BITS
 from scoutfs.format.superblock import SuperBlock, SuperBlockStruct, SuperFlag
@@ -18,7 +18,6 @@ from scoutfs.storage.reservations.reservation_rules import Reserved
 from scoutfs.storage.reservations.reservations import FenceRecords, is_image, require_reservations
 from scoutfs.storage.super_writes import write_super_block
 from scoutfs.storage.volume import SUPER_OFFSET, unproven_text
-from scoutfs.tools.arguments import Option, scan_names
 from scoutfs.tools.offline.contents import has_super_block, identify_for_writing, refuse_signatures
 from scoutfs.tools.offline.fencing_method import try_reservations
 from scoutfs.tools.offline.live_mounts import refuse_mounted
@@ -30,31 +29,19 @@ from scoutfs.tools.offline.super_blocks import (
     read_meta_super,
     run_offline_command,
 )
+from scoutfs.tools.parser import CommandParser
 
 _COMMAND = "prepare-empty-data-device"
 
-_OPTIONS = (
-    Option("check", "c"),
-    Option("force", "f"),
-)
-
-_USAGE = f"""\
-usage: scoutfs {_COMMAND} [-f] META-DEVICE NEW-DATA-DEVICE
-       scoutfs {_COMMAND} {{-c|--check}} META-DEVICE [NEW-DATA-DEVICE]"""
-
-_HELP = f"""\
-
+_DESCRIPTION = """\
 Replace the data device of a volume with a new one.  This keeps all names and attributes.  No file may have
 data on the old device: archive and release the files first.  No host may have the volume mounted.  The new
 device must be at least as large as the old one.
 
-  -c, --check  check everything, but change nothing
-  -f, --force  accept an earlier data device of this volume, or remains of a damaged volume
-  -h, --help   print this help
-
 A device of another volume, another filesystem or a partition table is never overwritten.
-The old device does not change, but nodes refuse it from then on.
+The old device does not change, but nodes refuse it from then on."""
 
+_EPILOG = f"""\
 examples:
   scoutfs {_COMMAND} --check /dev/meta
   scoutfs {_COMMAND} /dev/meta /dev/new"""
@@ -65,19 +52,12 @@ _KEPT = ("id", "uuid", "seq", "total_meta_blocks", "total_data_blocks")
 """Superblock fields that are copied to the new device.  All others but the header, version and flags are zeroed."""
 
 
-@dataclass
-class _Request:
-    paths: list[str] = field(default_factory=list)
-    check: bool = False
-    force: bool = False
-
-
 def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None, is_dead: IsDead | None = None) -> int:
     """Run the command and return its exit status; `argv` defaults to the arguments of the process."""
     return run_offline_command(_COMMAND, argv, _parse, _prepare_or_check, io, is_dead)
 
 
-def _prepare_or_check(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
+def _prepare_or_check(request: argparse.Namespace, io: SystemIO, is_dead: IsDead) -> None:
     try:
         _prepare(request, io, is_dead)
     except ScoutfsError:
@@ -86,29 +66,23 @@ def _prepare_or_check(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
         raise
 
 
-def _parse(arguments: Sequence[str]) -> _Request:
-    """Parse the command line; raises UsageError."""
-    request = _Request()
-    for name, value in scan_names(arguments, _OPTIONS, _USAGE, _HELP):
-        match name:
-            case "check":
-                request.check = True
-            case "force":
-                request.force = True
-            case _:
-                if len(request.paths) == 2:
-                    raise UsageError("more than two device arguments given")
-                request.paths.append(value)
-    if not request.paths:
-        raise UsageError("no metadata device argument given")
-    if len(request.paths) == 1 and not request.check:
-        raise UsageError("no data device argument given")
+def _parse(arguments: Sequence[str]) -> argparse.Namespace:
+    parser = CommandParser(f"scoutfs {_COMMAND}", description=_DESCRIPTION, epilog=_EPILOG)
+    parser.add_usage()
+    parser.add_argument("meta", metavar="META-DEVICE", help="metadata device of the volume")
+    parser.add_argument("data", metavar="NEW-DATA-DEVICE", nargs="?", help="the new device; optional with --check")
+    parser.add_argument("-c", "--check", action="store_true", help="check everything, but change nothing")
+    text = "accept an earlier data device of this volume, or remains of a damaged volume"
+    parser.add_argument("-f", "--force", action="store_true", help=text)
+    request = parser.parse(arguments)
+    if request.data is None and not request.check:
+        parser.error("no data device argument given")
     return request
 
 
-def _prepare(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
+def _prepare(request: argparse.Namespace, io: SystemIO, is_dead: IsDead) -> None:
     """Run the safety checks, write the new device's superblock, and print a summary.  Raises ScoutfsError."""
-    with open_device(request.paths[0], "meta", io, read_only=request.check) as meta:
+    with open_device(request.meta, "meta", io, read_only=request.check) as meta:
         super_block = read_meta_super(meta)
         identify_for_writing([meta])
         check_unused(meta, super_block, "determine if the data device is empty.", is_dead)
@@ -117,10 +91,10 @@ def _prepare(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
             text = f"shows {used} ({size_text(used * SMALL_BLOCK_SIZE)}) data blocks used by files"
             what_to_do = "They must be removed, truncated, or released before a new empty data device can be used."
             raise ScoutfsError(f"Data block allocator metadata {text}.  {what_to_do}", errno.EINVAL)
-        if len(request.paths) == 2:
+        if request.data is not None:
             if data_part(meta, super_block) is not None:
                 raise ScoutfsError(f"{meta.path}: the volume is on one device, whose data part cannot be replaced")
-            with open_device(request.paths[1], "data", io, read_only=request.check) as data:
+            with open_device(request.data, "data", io, read_only=request.check) as data:
                 _check_new(meta, data, super_block, request)
                 if super_block.uses_reservations and not is_image(meta):
                     _prepare_fencing(meta, data, super_block.fsid)
@@ -161,7 +135,7 @@ def _prepare_fencing(meta: Device, data: Device, fsid: int) -> None:
         FenceRecords(data, fsid).inherit_fences()
 
 
-def _check_new(meta: Device, data: Device, super_block: SuperBlock, request: _Request) -> None:
+def _check_new(meta: Device, data: Device, super_block: SuperBlock, request: argparse.Namespace) -> None:
     """Raise ScoutfsError if the new device is too small, or has contents that must not be overwritten."""
     total = super_block.total_data_blocks
     if not data.reaches(total * SMALL_BLOCK_SIZE):

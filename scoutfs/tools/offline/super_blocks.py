@@ -7,17 +7,18 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from scoutfs.advice import NEW_ADDRESSES_ADVICE
-from scoutfs.errors import ScoutfsError, UsageError
+from scoutfs.errors import BadValue, ScoutfsError
 from scoutfs.fencing.registration import LocalFencer
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE, SUPER_BLKNO, BlockError, build, seal
 from scoutfs.format.quorum import Event, EventRecord, QuorumBlock
 from scoutfs.format.superblock import FORMAT_VERSION_MAX, FORMAT_VERSION_MIN, SuperBlock, SuperBlockStruct
+from scoutfs.host.amounts import parse_number
 from scoutfs.quorum.leaders import greatest_fence, with_nodes_ended
 from scoutfs.storage import Device, DeviceError, Sharing, SystemIO, read_quorum_block
 from scoutfs.storage.confirmations import is_confirmed
 from scoutfs.storage.super_writes import read_whole
 from scoutfs.storage.volume import QUORUM_OFFSET, SUPER_OFFSET
-from scoutfs.tools.arguments import parse_number, run_command
+from scoutfs.tools.arguments import run_command
 from scoutfs.tools.offline.contents import has_super_block
 from scoutfs.tools.wrong_paths import refuse_directory
 
@@ -40,21 +41,23 @@ def run_offline_command[Request](
     perform: does the work; raises ScoutfsError
     io, is_dead: replacements for tests
     """
-    arguments = list(sys.argv[1:] if argv is None else argv)
 
     def body() -> int:
-        perform(parse(arguments), io or SystemIO(), is_dead or is_dead_here)
+        perform(parse(sys.argv[1:] if argv is None else argv), io or SystemIO(), is_dead or is_dead_here)
         return 0
 
-    return run_command(command, command, body)
+    try:
+        return run_command(command, f"scoutfs {command}", body)
+    except SystemExit as end:  # the parser has printed its help or an error
+        return int(end.code or 0)
 
 
 def parse_format_version(text: str) -> int:
-    """Parse a format version from the command line.  Raises UsageError if it is not supported."""
+    """Parse a format version from the command line.  Raises BadValue if it is not supported."""
     version = parse_number(text)
     if not FORMAT_VERSION_MIN <= version <= FORMAT_VERSION_MAX:
         versions = f"{FORMAT_VERSION_MIN}-{FORMAT_VERSION_MAX}"
-        raise UsageError(f"format-version {version} is outside supported range of {versions}")
+        raise BadValue(f"format-version {version} is outside supported range of {versions}")
     return version
 
 

@@ -14,6 +14,7 @@ from scoutfs.format.extent import Extent, free_extent
 from scoutfs.format.keys import Key, Zone
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.fsck.check import Evidence, Progress, check_volume
+from scoutfs.host.amounts import parse_size
 from scoutfs.host.sizes import size_text
 from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.btree import Btree, Root
@@ -22,12 +23,12 @@ from scoutfs.storage import Device, DeviceError, SystemIO
 from scoutfs.storage.backup import Backup
 from scoutfs.storage.identity import Identity
 from scoutfs.storage.volume import SUPER_OFFSET, read_super_block
-from scoutfs.tools.arguments import BadValue, parse_size
 from scoutfs.tools.fsck.devices import open_devices
-from scoutfs.tools.fsck.output import ProgressBar
+from scoutfs.tools.fsck.output import progress_on_bar
 from scoutfs.tools.json_output import json_line, json_name
 from scoutfs.tools.offline.super_blocks import check_unused, is_dead_here
 from scoutfs.tools.parser import CommandParser
+from scoutfs.tools.progress import progress_bar
 from scoutfs.tools.wrong_paths import refuse_directory
 
 _DESCRIPTION = """\
@@ -117,7 +118,7 @@ def _parser() -> CommandParser:
     parser.add_argument("device", metavar="DEVICE", help="device or image file of the volume")
     parser.add_argument("other", metavar="DEVICE", nargs="?", help="second device, if the volume has two")
     parser.add_argument("-n", "--dry-run", action="store_true", help="check and count, but discard nothing")
-    sizes: dict[str, Any] = {"metavar": "SIZE", "type": _size}
+    sizes: dict[str, Any] = {"metavar": "SIZE", "type": parse_size}
     parser.add_argument("-o", "--offset", default=0, help="begin at this byte of each device", **sizes)
     parser.add_argument("-l", "--length", default=2**64, help="end this many bytes after the offset", **sizes)
     parser.add_argument("-m", "--minimum", default=0, help="skip free ranges smaller than SIZE", **sizes)
@@ -129,19 +130,9 @@ def _parser() -> CommandParser:
 
 
 @contextmanager
-def _progress(args: argparse.Namespace, title: str) -> Iterator[ProgressBar]:
-    bar = ProgressBar(sys.stderr if sys.stderr.isatty() and not (args.quiet or args.verbose) else None, title)
-    try:
-        yield bar
-    finally:
-        bar.end()
-
-
-def _size(text: str) -> int:
-    try:
-        return parse_size(text)
-    except BadValue as error:
-        raise argparse.ArgumentTypeError(str(error)) from error
+def _progress(args: argparse.Namespace, title: str) -> Iterator[Callable[[Progress], None]]:
+    with progress_bar(is_shown=sys.stderr.isatty() and not (args.quiet or args.verbose)) as show:
+        yield progress_on_bar(show, title)
 
 
 def _free_space(found: Identity, progress: Callable[[Progress], None]) -> list[_Part]:

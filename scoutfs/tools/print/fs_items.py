@@ -5,7 +5,6 @@ A volume can have millions of these items, so this module parses them with `stru
 
 import struct
 from collections.abc import Callable, Mapping
-from types import MappingProxyType
 
 from scoutfs.format.keys import ORPHAN_TYPE, QUOTA_RULE_TYPE, FsType, InodeIndexType, Key, Zone
 from scoutfs.format.xattr import indx_entry
@@ -143,7 +142,7 @@ def _short(line: str, what: str, entry: StoredItem) -> str:
 
 _INDEX_TYPES = range(InodeIndexType.META_SEQ, InodeIndexType.DATA_SEQ + 1)
 
-_ITEMS: Mapping[tuple[int, int], Callable[[StoredItem], str]] = MappingProxyType(
+_ITEMS: Mapping[tuple[int, int], Callable[[StoredItem], str]] = frozendict(
     {
         **{(Zone.INODE_INDEX, type_): _index for type_ in _INDEX_TYPES},
         (Zone.ORPHAN, ORPHAN_TYPE): _orphan,

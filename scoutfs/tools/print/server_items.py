@@ -1,7 +1,6 @@
 """Formatting of the server's items: mounted nodes, merges, free extents, search files, log trees (spec 01 §7.6)."""
 
 from collections.abc import Callable, Mapping
-from types import MappingProxyType
 from typing import Any
 
 from scoutfs.format.bitmap import bits_of
@@ -168,7 +167,7 @@ def _freeing(parsed: Any) -> str:
     return f"freeing: root {text.tree_root(parsed.root)} key {text.key(parsed.key)} seq {parsed.seq}"
 
 
-_MERGE_ITEMS: Mapping[int, tuple[Any, Callable[[Any], str]]] = MappingProxyType(
+_MERGE_ITEMS: Mapping[int, tuple[Any, Callable[[Any], str]]] = frozendict(
     {
         Zone.LOG_MERGE_STATUS: (LogMergeStatus, _status),
         Zone.LOG_MERGE_RANGE: (LogMergeRange, _range),
@@ -177,4 +176,4 @@ _MERGE_ITEMS: Mapping[int, tuple[Any, Callable[[Any], str]]] = MappingProxyType(
         Zone.LOG_MERGE_FREEING: (LogMergeFreeing, _freeing),
     }
 )
-_COMPACTIONS: Mapping[int, str] = MappingProxyType({SrchType.PENDING: "pending", SrchType.BUSY: "busy"})
+_COMPACTIONS: Mapping[int, str] = frozendict({SrchType.PENDING: "pending", SrchType.BUSY: "busy"})

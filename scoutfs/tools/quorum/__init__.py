@@ -7,6 +7,8 @@ from scoutfs.tools.json_output import json_line
 from scoutfs.tools.parser import CommandParser, Omitted
 from scoutfs.tools.quorum.as_json import overview_fields
 from scoutfs.tools.quorum.report import report
+lazy from scoutfs.tools.quorum.watch import main as run_watch
+lazy from scoutfs.tools.status.collector import StateCollector
 
 _DESCRIPTION = """\
 Print the quorum slots of a volume, the last recorded state of each member, the server, and problems.
@@ -35,10 +37,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """
     arguments = list(sys.argv[1:] if argv is None else argv)
     if arguments[:1] == ["watch"]:
-        # Imported late: it needs more modules, which most calls do not use.
-        from scoutfs.tools.quorum.watch import main as watch
-
-        return watch(arguments[1:])
+        return run_watch(arguments[1:])
     parser = CommandParser(
         prog="scoutfs quorum",
         usage="scoutfs quorum [--json] [-p] DIR|DEV\n       scoutfs quorum watch [OPTION...] [-p] DIR|DEV",
@@ -49,9 +48,6 @@ def main(argv: Sequence[str] | None = None) -> int:
     where = "mount point of the volume, or its metadata device"
     parser.add_mount("target", "DIR|DEV", where, omitted=Omitted.ERROR, accepts_device=True)
     args = parser.parse(arguments)
-    # Imported late, because the collector itself imports modules of this package.
-    from scoutfs.tools.status.collector import StateCollector
-
     volume = StateCollector(quorum_only=True).collect_device(args.target, _TIMEOUT)
     if args.json:
         print(json_line(overview_fields(volume.path, volume.quorum)), end="")

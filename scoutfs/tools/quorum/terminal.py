@@ -9,7 +9,6 @@ import time
 import tty
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from types import MappingProxyType
 
 lazy import rich.console
 lazy import rich.live
@@ -24,7 +23,7 @@ from scoutfs.tools.quorum.screen import parts, plain_text, title
 
 Show = Callable[[LiveCluster], None]
 
-_STYLES: Mapping[str, str] = MappingProxyType(
+_STYLES: Mapping[str, str] = frozendict(
     {
         "leader": "bold green",
         "candidate": "yellow",

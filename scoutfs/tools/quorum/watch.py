@@ -6,14 +6,16 @@ import sys
 import time
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 
+from scoutfs.host.amounts import parse_seconds
 from scoutfs.tools.parser import CommandParser, Omitted
 from scoutfs.tools.quorum import terminal
 from scoutfs.tools.quorum.watcher import Watcher
 
 INTERVAL_MIN = 0.1
 """Minimum polling interval in seconds."""
-INTERVAL_MAX = 3600.0
+INTERVAL_MAX = 3600
 _WITHOUT_SCREEN = ("dumb", "unknown", "")
 """Values of TERM for terminals without cursor movement."""
 
@@ -60,7 +62,11 @@ def main(argv: Sequence[str]) -> int:
 def _parser() -> CommandParser:
     parser = CommandParser(prog="scoutfs quorum watch", description=_DESCRIPTION, epilog=_EPILOG)
     parser.add_argument(
-        "--interval", type=_interval, default=1.0, metavar="SECONDS", help="polling interval (default 1)"
+        "--interval",
+        type=partial(parse_seconds, least=INTERVAL_MIN, most=INTERVAL_MAX),
+        default=1.0,
+        metavar="DURATION",
+        help="polling interval (default 1s)",
     )
     parser.add_argument("--once", action="store_true", help="print one snapshot as plain text and exit")
     parser.add_argument("--json", action="store_true", help="print each snapshot as one line of JSON")
@@ -80,13 +86,3 @@ def _display(args: argparse.Namespace) -> tuple[AbstractContextManager[terminal.
     if args.once or plain or not sys.stdout.isatty():
         return terminal.plain(), False
     return terminal.full_screen(), True
-
-
-def _interval(text: str) -> float:
-    try:
-        seconds = float(text)
-    except ValueError:
-        seconds = 0.0
-    if not INTERVAL_MIN <= seconds <= INTERVAL_MAX:
-        raise argparse.ArgumentTypeError(f"'{text}' is not between {INTERVAL_MIN:g} and {INTERVAL_MAX:g} seconds")
-    return seconds

@@ -8,19 +8,19 @@ its changes, and the command then reads the mount's devices.
 import argparse
 import errno
 import os
-import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from scoutfs.errors import ScoutfsError
-from scoutfs.files.filesystem import Filesystem
-from scoutfs.metadata.damaged import Report
-from scoutfs.storage.identity import DataDeviceOnly
+from scoutfs.errors import BadValue, ScoutfsError
+from scoutfs.host.amounts import U64_MAX, parse_number
 from scoutfs.tools.arguments import run_command
 from scoutfs.tools.parser import CommandParser, Omitted
 from scoutfs.tools.reading.mounts import Mounted, commit, on_mount
+lazy from scoutfs.files.filesystem import Filesystem
+lazy from scoutfs.metadata.damaged import Report
+lazy from scoutfs.storage.identity import DataDeviceOnly
 
 CACHE_BYTES = 32 << 20
 """Size in bytes of a command's metadata block cache."""
@@ -171,17 +171,8 @@ def check_logs(files: Filesystem) -> None:
 
 
 def number(text: str) -> int:
-    """Parse a 64-bit number in C notation; negative ones wrap around, so -1 is the maximum. Raises ValueError."""
-    text = text.strip(" ")
-    if re.fullmatch("0[0-7]+", text):
-        text = f"0o{text[1:]}"
-    try:
-        value = int(text, 0)
-    except ValueError:
-        raise ValueError(f"'{text}' is not a number") from None
-    if not -(2**63) <= value < 2**64:
-        raise ValueError(f"{text} does not fit into 64 bits")
-    return value & 2**64 - 1
+    """Parse a 64-bit number; negative ones wrap around, so -1 is the maximum.  Raises BadValue."""
+    return parse_number(text, least=-(2**63)) & U64_MAX
 
 
 def numbers(text: str, count: int, what: str) -> tuple[int, ...]:
@@ -194,9 +185,9 @@ def numbers(text: str, count: int, what: str) -> tuple[int, ...]:
     words = text.strip(" ").split(".")
     try:
         if len(words) > count:
-            raise ValueError(f"more than {count} numbers")
+            raise BadValue(f"more than {count} numbers")
         found = [number(word) for word in words]
-    except ValueError as error:
+    except BadValue as error:
         raise argparse.ArgumentTypeError(f"'{text.strip(' ')}' is not a {what}: {error}") from error
     return (*found, *[0] * (count - len(found)))
 

@@ -10,21 +10,21 @@ import re
 import stat
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import datetime
-from types import MappingProxyType
 
-from scoutfs.errors import ScoutfsError
+from scoutfs.errors import BadValue, ScoutfsError
 from scoutfs.files.errors import FileError
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.walk import Visited
+from scoutfs.host.amounts import parse_size
 from scoutfs.host.quoting import shown
 from scoutfs.tools.reading.problems import reason
+from scoutfs.tools.times import parse_time
 
 Test = Callable[[Visited], bool]
 
 _DAY = 86_400_000_000_000  # in nanoseconds
 _MINUTE = 60_000_000_000
-_TYPES = MappingProxyType(
+_TYPES = frozendict(
     {
         "f": stat.S_IFREG,
         "d": stat.S_IFDIR,
@@ -35,16 +35,14 @@ _TYPES = MappingProxyType(
         "c": stat.S_IFCHR,
     }
 )
-_EXPECTED = MappingProxyType(
+_EXPECTED = frozendict(
     {
         "-type": "f, d, l, p, s, b or c, or several of them with commas",
-        "-size": "a number with one of the units c w b k M G T, with + for more or - for less",
         "-perm": "an octal mode, with - for all or / for any of its bits",
-        "-newermt": "a date such as 2026-01-31",
     }
 )
 """Syntax hints for error messages, for the tests whose arguments users often get wrong."""
-_UNITS = MappingProxyType({"c": 1, "w": 2, "b": 512, "": 512, "k": 1 << 10, "M": 1 << 20, "G": 1 << 30, "T": 1 << 40})
+_UNITS = frozendict({"c": 1, "w": 2, "b": 512, "": 512, "k": 1 << 10, "M": 1 << 20, "G": 1 << 30, "T": 1 << 40})
 
 
 class BadExpression(ScoutfsError):
@@ -148,6 +146,8 @@ class _Parser:
             value = self._next(word)
             try:
                 return _WITH_VALUE[word](self, value)
+            except BadValue as error:
+                raise BadExpression(f"invalid value '{value}' for {word}: {error}") from error
             except (ValueError, OverflowError, KeyError, re.error) as error:
                 expected = f", expected {_EXPECTED[word]}" if word in _EXPECTED else ""
                 raise BadExpression(f"invalid value '{value}' for {word}{expected}") from error
@@ -197,6 +197,10 @@ class _Parser:
             limit = self._files.resolve(path).mtime
         except FileError as error:
             raise ScoutfsError(f"-newer {shown(path)}: {reason(error)}", error.errno) from error
+        return lambda visited: visited.inode.mtime > limit
+
+    def _newer_than(self, value: str) -> Test:
+        limit = parse_time(value, self._now)
         return lambda visited: visited.inode.mtime > limit
 
     def _age(self, value: str, time: str, unit: int) -> Test:
@@ -266,18 +270,17 @@ def _type(_: _Parser, value: str) -> Test:
 
 
 def _size(_: _Parser, value: str) -> Test:
-    """Build the -size test, which compares the file size rounded up to whole units."""
+    """Build the -size test, which compares the file size rounded up to whole units, as find(1) does.
+
+    A size that find(1) would refuse, such as 1.5GiB, is compared in bytes.
+    """
     match = re.fullmatch(r"([+-]?[0-9]+)([cwbkMGT]?)", value)
     if match is None:
-        raise ValueError(value)
-    compare = _comparison(match[1])
-    unit = _UNITS[match[2]]
+        sign = value[:1] if value.startswith(("+", "-")) else ""
+        compare, unit = _comparison(f"{sign}{parse_size(value.removeprefix(sign))}"), 1
+    else:
+        compare, unit = _comparison(match[1]), _UNITS[match[2]]
     return lambda visited: compare(-(-visited.inode.posix_size // unit))
-
-
-def _newer_than(_: _Parser, value: str) -> Test:
-    limit = int(datetime.fromisoformat(value).timestamp()) * 1_000_000_000
-    return lambda visited: visited.inode.mtime > limit
 
 
 def _number(_: _Parser, value: str, name: str) -> Test:
@@ -313,7 +316,7 @@ def _ages() -> Iterator[tuple[str, Callable[[_Parser, str], Test]]]:
             yield f"-{letter}{suffix}", functools.partial(_Parser._age, time=f"{letter}time", unit=unit)
 
 
-_PLAIN: Mapping[str, Callable[[_Parser], Test]] = MappingProxyType(
+_PLAIN: Mapping[str, Callable[[_Parser], Test]] = frozendict(
     {
         "-empty": _Parser._empty,
         "-offline": _offline,
@@ -324,7 +327,7 @@ _PLAIN: Mapping[str, Callable[[_Parser], Test]] = MappingProxyType(
         "-false": lambda parser: lambda visited: False,
     }
 )
-_WITH_VALUE: Mapping[str, Callable[[_Parser, str], Test]] = MappingProxyType(
+_WITH_VALUE: Mapping[str, Callable[[_Parser, str], Test]] = frozendict(
     {
         "-name": _name,
         "-iname": functools.partial(_name, flags=re.IGNORECASE),
@@ -333,7 +336,7 @@ _WITH_VALUE: Mapping[str, Callable[[_Parser, str], Test]] = MappingProxyType(
         "-type": _type,
         "-size": _size,
         "-newer": _Parser._newer,
-        "-newermt": _newer_than,
+        "-newermt": _Parser._newer_than,
         "-ino": functools.partial(_number, name="ino"),
         "-inum": functools.partial(_number, name="ino"),
         "-links": functools.partial(_number, name="nlink"),

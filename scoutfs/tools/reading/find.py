@@ -28,7 +28,7 @@ _EXAMPLES = """\
 tests, as in find(1); N is N, +N (more) or -N (less):
   -name -iname -path -ipath GLOB     -type f,d,l,p,s,b,c      -size N[cwbkMGT]     -empty
   -mtime -atime -ctime N (days)      -mmin -amin -cmin N      -newer PATH (on the volume)
-  -newermt DATE                      -ino N  -links N         -perm MODE, -MODE, /MODE
+  -newermt TIME                      -ino N  -links N         -perm MODE, -MODE, /MODE
   -uid -gid N  -user -group NAME     -maxdepth -mindepth N    -prune  -true  -false
   -xattr GLOB    has an attribute whose name matches, including hidden ones
   -offline       has offline contents

@@ -3,12 +3,14 @@
 import argparse
 import sys
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.namespace.directory import Listed, d_type
 from scoutfs.files.walk import entries, join
 from scoutfs.format.dirent import DirentType
+from scoutfs.host.amounts import parse_count
 from scoutfs.host.quoting import literal, quoting
 from scoutfs.host.sorter import sorted_values
 from scoutfs.tools.json_output import entry_type, json_line, json_path
@@ -37,7 +39,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser = Parser("scoutfs tree", description=_DESCRIPTION, examples=_EXAMPLES)
     parser.add_argument("-a", "--all", action="store_true", help="include names that start with a dot")
     parser.add_argument("-d", "--directories", action="store_true", help="show only directories")
-    parser.add_argument("-L", "--level", type=_level, metavar="N", help="descend at most N levels")
+    parser.add_argument(
+        "-L", "--level", type=partial(parse_count, least=1), metavar="N", help="descend at most N levels"
+    )
     parser.add_argument("-N", "--literal", action="store_true", help="print names without quoting")
     parser.add_argument("--inodes", action="store_true", help="print inode numbers")
     parser.add_argument("--noreport", action="store_true", help="omit the counts at the end")
@@ -53,12 +57,6 @@ def main(argv: Sequence[str] | None = None) -> int:
         if not args.noreport and not args.json:
             printer.report()
     return problems.status
-
-
-def _level(text: str) -> int:
-    if not text.isdecimal() or int(text) < 1:
-        raise argparse.ArgumentTypeError(f"'{text.strip()}' is not a number greater than 0")
-    return int(text)
 
 
 class _Printer:

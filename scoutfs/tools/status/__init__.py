@@ -11,12 +11,13 @@ The modules:
     output                  text, JSON, and one line for monitoring systems
 """
 
-import argparse
 import sys
 from collections.abc import Sequence
+from functools import partial
 from typing import NoReturn
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.host.amounts import parse_percent, parse_seconds
 from scoutfs.tools.json_output import json_line
 from scoutfs.tools.parser import CommandParser, Omitted
 from scoutfs.tools.status.gather import read_reports
@@ -98,14 +99,14 @@ def _parser() -> _Parser:
     parser.add_argument(
         "-w",
         "--warning",
-        type=_percent,
+        type=parse_percent,
         metavar="PERCENT",
         help="warning threshold for used space (default 90; 75 for metadata that cannot grow)",
     )
     parser.add_argument(
         "-c",
         "--critical",
-        type=_percent,
+        type=parse_percent,
         default=100.0,
         metavar="PERCENT",
         help="critical threshold for used space (default 100)",
@@ -113,32 +114,11 @@ def _parser() -> _Parser:
     parser.add_argument(
         "-t",
         "--timeout",
-        type=_seconds,
+        type=partial(parse_seconds, least=0.1, most=3600),
         default=5.0,
-        metavar="SECONDS",
-        help="maximum duration of the command (default 5)",
+        metavar="DURATION",
+        help="maximum duration of the command (default 5s)",
     )
     where = "mount point of a volume, or its metadata device"
     parser.add_mount("target", "DIR|DEV", where, omitted=Omitted.ALL, accepts_device=True)
     return parser
-
-
-def _percent(text: str) -> float:
-    number = _number(text.removesuffix("%"))
-    if not 0 <= number <= 100:
-        raise argparse.ArgumentTypeError(f"'{text}' is not between 0 and 100")
-    return number
-
-
-def _seconds(text: str) -> float:
-    number = _number(text)
-    if not 0.1 <= number <= 3600:
-        raise argparse.ArgumentTypeError(f"'{text}' is not between 0.1 and 3600 seconds")
-    return number
-
-
-def _number(text: str) -> float:
-    try:
-        return float(text)
-    except ValueError:
-        raise argparse.ArgumentTypeError(f"'{text}' is not a number") from None

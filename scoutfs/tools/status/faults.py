@@ -1,15 +1,14 @@
 """The I/O stalls and fences that the leader has reported to this host's nodes, and their descriptions.  Pure."""
 
 from collections.abc import Iterator, Sequence
-from types import MappingProxyType
 
 from scoutfs.format.faults import NodeFault, NodeFaultKind
 from scoutfs.tools.status.mounts import LocalNodeState
 
-_STALLS = MappingProxyType(
+_STALLS = frozendict(
     {NodeFaultKind.HANGING: "an I/O has been pending for", NodeFaultKind.FAILING: "changes have been failing for"}
 )
-_CAUSES = MappingProxyType(
+_CAUSES = frozendict(
     {
         NodeFaultKind.DEAD: "it was proved or confirmed dead",
         NodeFaultKind.LEADER: "it was the leader, and did not stop",

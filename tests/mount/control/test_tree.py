@@ -201,7 +201,7 @@ def test_a_written_option_reads_back_and_takes_effect_immediately():
     assert "orphan_scan_delay_ms=101," in mount.options.text
 
 
-@pytest.mark.parametrize("data", [b"0", b"-1", b"1000000", b"", b"\n", b"3000\n\n", b"3000x", b"\xff", b" 3000"])
+@pytest.mark.parametrize("data", [b"0", b"-1", b"1000000", b"", b"\n", b"03000", b"3000x", b"\xff", b"3.000"])
 def test_an_invalid_option_value_is_refused_and_logged(data):
     mount = FakeMount("quorum_slot_nr=0,quorum_heartbeat_timeout_ms=5000")
     file = option_file(mount, "quorum_heartbeat_timeout_ms")
@@ -249,7 +249,7 @@ async def test_zone_blocks():
     # another mount changes it
     mount.volume_options.committed = 2097152
     assert await file.read(0, 4096) == b"2097152"
-    for data in (b"1", b"1048575", b"x", b"4194304 "):
+    for data in (b"1", b"1048575", b"x", b"4M"):
         with pytest.raises(OSError) as caught:
             await file.write(data)
         assert caught.value.errno == errno.EINVAL

@@ -164,7 +164,7 @@ def test_wrong_setups_are_refused(cluster: Cluster):
         ("on the volume itself", "init", site.root, site.root),
         ("create it", "init", site.root, site.target / "missing"),
         ("neither s3", "init", site.root, "ftp://host"),
-        ("followed by s or m", "init", site.root, site.target, "copy-after=5"),
+        ("is not a duration", "init", site.root, site.target, "copy-after=5"),
         ("must not exceed", "init", site.root, site.target, "release-to=90%"),
         ("minutes or months", "init", site.root, site.target, "keep-deleted=6m"),
         ("is not an archive", "restore", site.root, site.target),

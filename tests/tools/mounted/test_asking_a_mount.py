@@ -1,12 +1,12 @@
 """Tests of the commands that send requests to a mount."""
 
 import os
-from argparse import ArgumentTypeError
 from typing import Any
 
 import pytest
 
 from scoutfs import cli
+from scoutfs.errors import BadValue
 from scoutfs.format import ioctl as abi
 from scoutfs.tools.mounted.arguments import time
 
@@ -102,5 +102,5 @@ def test_times_in_both_output_formats(text: str, time_ns: int) -> None:
 
 @pytest.mark.parametrize("text", ["1.05", "1.00", "1.1234567890", "1.x", "1.5.5", "x.5", "-1.5", ""])
 def test_ambiguous_times_are_refused(text: str) -> None:
-    with pytest.raises(ArgumentTypeError):
+    with pytest.raises(BadValue):
         time(text)

@@ -26,7 +26,7 @@ from scoutfs.tools.offline.super_blocks import first_running_member
 from tests.faults import BadSectors, NthFails, Recorder
 from tests.images import load, manifest, unpack_volume
 from tests.memory import Image, MemoryIO
-from tests.tools.recorded import FSID, run, sparse, transcripts
+from tests.tools.recorded import FSID, assert_usage_error, run, sparse, transcripts
 
 SUPER = 65536
 NEW = ("-F", "-Q", "3,10.0.0.3,4003", "-Q", "1,10.0.0.1,4001")
@@ -152,7 +152,11 @@ def test_transcripts(number, entry, capsys):
         expected["stderr"] += "scoutfs: change-quorum-config failed: Invalid argument (22)\n"
     before = {path: Image.of_file(Path(path)) for path in os.listdir()}
     status, out, err = run(change_quorum_config.main, entry, capsys)
-    assert (status, out, _without_crcs(err)) == (expected["rc"], expected["stdout"], _without_crcs(expected["stderr"]))
+    if expected["rc"] == 64:
+        assert_usage_error("change-quorum-config", (status, out, err))
+    else:
+        assert (status, out) == (expected["rc"], expected["stdout"])
+        assert _without_crcs(err) == _without_crcs(expected["stderr"])
     if expected["rc"]:
         assert before == {path: Image.of_file(Path(path)) for path in os.listdir()}, "a refusal changes nothing"
 
@@ -432,7 +436,7 @@ def test_invalid_values_abort_the_command(capsys, names):
     assert main({}, "-F", "-Q", "0,1.2.3.4,5", "-Q", "1,x,5", "m") == 64
     out, err = capsys.readouterr()
     text = "cannot resolve the host name 'x': Name or service not known: correct it, or give the address"
-    assert (out, err.splitlines()[0]) == ("", f"change-quorum-config: {text}")
+    assert (out, err.splitlines()[0]) == ("", f"scoutfs change-quorum-config: {text}")
 
 
 def test_a_change_of_the_address_family(capsys, names):
@@ -447,7 +451,7 @@ def test_a_change_of_the_address_family(capsys, names):
 def test_two_slots_with_the_same_address(capsys):
     assert main({}, "-F", "-Q", "0,1.2.3.4,5", "-Q", "1,1.2.3.4,5", "m") == 64
     assert capsys.readouterr().err.startswith(
-        "change-quorum-config: quorum slot nr 0 and 1 have the same address 1.2.3.4:5\nTry "
+        "scoutfs change-quorum-config: quorum slot nr 0 and 1 have the same address 1.2.3.4:5\nTry "
     )
 
 

@@ -26,7 +26,17 @@ from tests.keys.rings import without_key
 from tests.loops import loop_device, needs_loop_devices
 from tests.memory import Image
 from tests.tools.offline.test_contents import EMPTY_DOS_TABLE, make_ext4, needs_blkid
-from tests.tools.recorded import FSID, UUID, in_iec_units, run, set_identity, sparse, transcripts, without_our_warnings
+from tests.tools.recorded import (
+    FSID,
+    UUID,
+    assert_usage_error,
+    in_iec_units,
+    run,
+    set_identity,
+    sparse,
+    transcripts,
+    without_our_warnings,
+)
 
 pytestmark = needs_blkid
 
@@ -116,7 +126,7 @@ def _setup_files(setup: str) -> None:
         make_ext4("e")
 
 
-HINT = "Try `mkfs --help' or `mkfs --usage' for more information.\n"
+HINT = "Try `scoutfs mkfs --help' for more information.\n"
 TOO_SMALL = "64 MiB too small for min 256 MiB meta device\n"
 DIFFERENT = {
     2: (
@@ -138,7 +148,7 @@ WRONG_VALUES = {
     23: "invalid ipv4 port '5x' in quorum slot '0,1.2.3.4,5x', must be between 1 and 65535",
     24: "quorum slot '0,1.2.3.4,5,6' is not in the form NR,ADDRESS,PORT, such as 0,192.168.1.1,23450",
     25: "quorum slot '' is not in the form NR,ADDRESS,PORT, such as 0,192.168.1.1,23450",
-    **dict.fromkeys((9, 13, 14, *range(16, 22), 26, 27)),
+    **dict.fromkeys((*range(16, 22), 26, 27)),
 }
 """Transcripts with a wrong value, and our message if it is not the first line of the original.
 
@@ -157,10 +167,14 @@ def test_transcripts(number, entry, capsys, names):
         expected["stderr"] = expected["stderr"].replace("scoutfs: mkfs", "\nscoutfs: mkfs")
     if number in WRONG_VALUES:
         message = WRONG_VALUES[number] or (entry["stdout"] + entry["stderr"]).splitlines()[0].removeprefix("mkfs: ")
-        expected["stdout"], expected["stderr"] = "", f"mkfs: {message}\n{HINT}"
+        expected["stdout"], expected["stderr"] = "", f"scoutfs mkfs: {message}\n{HINT}"
     before = {path: Image.of_file(Path(path)) for path in os.listdir()}
     entry = {"args": ["mkfs", "--no-intent-log" if number == 2 else "--kernel-hosts", *entry["args"][1:]]}
-    assert run(mkfs.main, entry, capsys) == (expected["rc"], expected["stdout"], expected["stderr"])
+    result = run(mkfs.main, entry, capsys)
+    if expected["rc"] == 64 and number not in WRONG_VALUES:
+        assert_usage_error("mkfs", result)
+    else:
+        assert result == (expected["rc"], expected["stdout"], expected["stderr"])
     if expected["rc"]:
         assert before == {path: Image.of_file(Path(path)) for path in os.listdir()}, "a refusal changes nothing"
 
@@ -277,7 +291,7 @@ def test_the_owner_of_the_root_directory(version, capsys):
 @pytest.mark.parametrize("owner", ["1000", "1000:", ":5", "-1:5", "alice:users", "4294967295:5", "5:5:5", "5.5"])
 def test_invalid_owners(owner, capsys):
     _, err = mkfs_runs(capsys, "-A", *SLOT, "--root-owner", owner, "v", status=64)
-    assert err.startswith(f"mkfs: root-owner '{owner}' is not in the form UID:GID, such as ")
+    assert err.startswith(f"scoutfs mkfs: argument --root-owner: '{owner}' is not in the form UID:GID, such as ")
 
 
 @pytest.mark.parametrize(
@@ -297,9 +311,9 @@ def test_invalid_owners(owner, capsys):
         ),
         (("--files", "1M", "v"), 1, "on a device of 1 GiB: use a larger device, or give a lower --files\n"),
         (("--files", "1M", "-m", "500M", "v"), 1, "of metadata, but there is 500 MiB: provide more"),
-        (("--files", "1.5M", "v"), 64, "mkfs: files '1.5M' is not a whole number"),
+        (("--files", "100.000", "v"), 64, "--files: '100.000' is ambiguous"),
         (("--files", "1", "--metadata-size", "500M", "v"), 64, "give only one of them"),
-        (("--metadata-size", "1000", "v"), 64, "mkfs: Metadata size 1000 is less than 65536 bytes\nTry "),
+        (("--metadata-size", "1000", "v"), 64, "Metadata size 1000 is less than 65536 bytes\nTry "),
         (("--metadata-size", "100M", "v", "d"), 64, "mkfs: --metadata-size is only valid for a volume on one device\n"),
     ],
 )
@@ -377,7 +391,9 @@ def test_a_device_without_room_for_a_superblock(capsys):
 def test_a_limit_below_one_block(capsys):
     sparse("m", 128 * MIB)
     _, err = mkfs_runs(capsys, "-A", *SLOT, "-m", "1000", "m", "d", status=64)
-    assert err.startswith("mkfs: Meta dev size 1000 is less than 65536 bytes\nTry ")
+    assert err.startswith(
+        "scoutfs mkfs: argument -m/--max-meta-size: Meta dev size 1000 is less than 65536 bytes\nTry "
+    )
 
 
 NOT_FOR_THE_KERNEL = (
@@ -479,11 +495,11 @@ def test_information(option, capsys):
     )
 
 
-def test_help_names_every_option_and_no_test_hook(capsys):
+def test_help_names_the_options_of_the_original_and_no_test_hook(capsys):
     out, _ = mkfs_runs(capsys, "--help")
-    for option in mkfs._OPTIONS:
-        assert f"--{option.name}" in out or option.name == "usage"
-        assert f"-{option.letter}," in out or not option.letter
+    options = "-Q, --quorum-slot", "-f, --force", "-A, --allow-small-size", "-m, --max-meta-size", "-d, --max-data-size"
+    for option in (*options, "-z, --data-alloc-zone-blocks", "-V, --format-version"):
+        assert option in out
     assert "SCOUTFS_MKFS" not in out
     assert "but at most half of the device, rounded down to 1 MiB" in out
     assert max(map(len, out.splitlines())) < 105
@@ -492,7 +508,7 @@ def test_help_names_every_option_and_no_test_hook(capsys):
 def test_the_option_V_has_two_meanings(capsys):
     """-V alone prints the program's version; with other arguments it sets the format version."""
     _, err = mkfs_runs(capsys, "-V", "-V", status=64)
-    assert err.startswith("mkfs: invalid 64bit value: '-V'\n")
+    assert err.startswith("scoutfs mkfs: argument -V/--format-version: expected one argument\n")
 
 
 # Identity
@@ -531,12 +547,12 @@ def test_an_invalid_hook(name, capsys, monkeypatch):
 def test_both_commands(directory):
     sparse("v", 160 * GIB)
     program = Path(sys.executable).parent / "mkfs.scoutfs"
-    done = subprocess.run([program], capture_output=True, text=True, timeout=60)
+    done = subprocess.run([program, "v"], capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stdout) == (64, "")
     assert done.stderr == (
         "mkfs.scoutfs: must specify at least one quorum slot with --quorum-slot|-Q\n"
         "hint: -Q 0,127.0.0.1,23450 is enough for a volume that only this host uses\n"
-        "Try `mkfs.scoutfs --help' or `mkfs.scoutfs --usage' for more information.\n"
+        "Try `mkfs.scoutfs --help' for more information.\n"
     )
     done = subprocess.run([program, *SLOT, "v"], capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stderr) == (0, "")

@@ -17,7 +17,7 @@ from scoutfs.tools.offline import change_format_version, mkfs, prepare_empty_dat
 from tests.faults import NthFails
 from tests.images import load, manifest, unpack_volume
 from tests.memory import Image, MemoryIO
-from tests.tools.recorded import FSID, run, sparse, transcripts
+from tests.tools.recorded import FSID, assert_usage_error, run, sparse, transcripts
 
 SUPER = 65536
 MIB = 1 << 20
@@ -89,7 +89,10 @@ def replay(module, number: int, entry, capsys) -> None:
     """Run a recorded command, and compare its result."""
     before = {path: Image.of_file(Path(path)) for path in os.listdir()}
     status, out, err = run(module.main, entry, capsys)
-    assert (status, out, CRCS.sub("", ADVICE.sub("", err))) == expected(number, entry)
+    if entry["rc"] == 64:
+        assert_usage_error(entry["args"][0], (status, out, err))
+    else:
+        assert (status, out, CRCS.sub("", ADVICE.sub("", err))) == expected(number, entry)
     if status:
         assert before == {path: Image.of_file(Path(path)) for path in os.listdir()}, "a refusal changes nothing"
 

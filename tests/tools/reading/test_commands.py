@@ -116,10 +116,13 @@ def test_missing_operands_are_named(rich: Commands, words: list[str], text: str)
     [
         (
             ["walk-inodes", "meta_seq", "x", "-1"],
-            "argument FIRST: 'x' is not a position of an inode: 'x' is not a number",
+            "argument FIRST: 'x' is not a position of an inode: 'x' is not a whole number, such as 12",
         ),
-        (["tree", "-L", "-1", "device"], "argument -L/--level: '-1' is not a number greater than 0"),
-        (["tree", "-L", "x", "device"], "argument -L/--level: 'x' is not a number greater than 0"),
+        (
+            ["tree", "-L", "-1", "device"],
+            "argument -L/--level: '-1' is not a whole number, such as 300000, 500K or 20M",
+        ),
+        (["tree", "-L", "x", "device"], "argument -L/--level: 'x' is not a whole number, such as 300000, 500K or 20M"),
     ],
 )
 def test_invalid_numbers(rich: Commands, words: list[str], text: str) -> None:
@@ -241,9 +244,9 @@ class TestOutput:
             (["(", "-name", "a"], "missing argument after '('"),
             (["-name", "a", ")"], "unexpected ')'"),
             (["-mtime", "5x"], "invalid value '5x' for -mtime"),
-            (["-size", "5q"], "invalid value '5q' for -size, expected a number with one of the units "),
+            (["-size", "5q"], "invalid value '5q' for -size: '5q' is not a size, such as "),
             (["-type", "z"], "invalid value 'z' for -type, expected f, d, l, p, s, b or c"),
-            (["-newermt", "soon"], "invalid value 'soon' for -newermt, expected a date such as 2026-01-31"),
+            (["-newermt", "soon"], "invalid value 'soon' for -newermt: 'soon' is not a time, such as "),
             (["-user", "nobody-of-that-name"], "invalid value 'nobody-of-that-name' for -user"),
             (["!"], "missing argument after '!'"),
             (["-nme", "a"], "unknown test '-nme', did you mean -name?"),
@@ -253,6 +256,12 @@ class TestOutput:
             done = rich.on_paths("find", ".", *words)
             assert done.status == 64
             assert done.err.startswith(f"scoutfs find: {text}")
+
+    def test_find_takes_printed_sizes(self, rich: Commands) -> None:
+        def larger_than(size: str) -> bytes:
+            return rich.on_paths("find", "archive", "-size", f"+{size}").out
+
+        assert larger_than("99.5 KiB") == larger_than("101888c") != larger_than("0.2MiB")
 
     def test_stat_of_one_field(self, rich: Commands) -> None:
         entry = manifest("rich-v2-merged")[b"./archive/rel_mid"]
@@ -326,7 +335,7 @@ class TestQueries:
         [
             ("2", "59", (2, 0), (59, 0)),
             ("59.0.0", "59.0.-1", (59, 0), (59, 2**64 - 1)),
-            ("0x3b", "073.0.18446744073709551615", (59, 0), (59, 2**64 - 1)),
+            ("0x3b", "59.0.18446744073709551615", (59, 0), (59, 2**64 - 1)),
             ("60", "59", (60, 0), (59, 0)),
             ("-1", "-1", (2**64 - 1, 0), (2**64 - 1, 0)),
         ],
