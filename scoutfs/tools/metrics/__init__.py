@@ -5,10 +5,10 @@ import socket
 import sys
 import time
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
 
 lazy import prometheus_client as client
+lazy from prometheus_client.core import Metric
 
 from scoutfs.errors import BadValue, ScoutfsError
 from scoutfs.host.amounts import parse_number, parse_seconds
@@ -16,9 +16,7 @@ from scoutfs.tools.host_names import resolve, split_port
 from scoutfs.tools.parser import CommandParser, Omitted
 from scoutfs.tools.status.gather import read_reports
 from scoutfs.tools.status.report import Thresholds
-
-if TYPE_CHECKING:
-    from prometheus_client.core import Metric
+lazy from scoutfs.tools.metrics.families import families as metric_families
 
 _DESCRIPTION = """\
 Print ScoutFS metrics for Prometheus: requests by kind with their latencies, commits, locks, elections, caches,
@@ -62,15 +60,13 @@ class Collector:
         return self._known
 
     def _read(self) -> Iterable[Metric]:
-        from scoutfs.tools.metrics.families import families
-
         try:
             reports = read_reports(self._target, Thresholds(), self._timeout)
         except ScoutfsError as error:
             if self._target is not None or error.errno != errno.ENOENT:
                 raise
             reports = []
-        return families(reports)
+        return metric_families(reports)
 
 
 class _Handler(WSGIRequestHandler):
