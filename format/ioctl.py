@@ -201,6 +201,10 @@ WANT_RECALL = _request(153, 0, _pad(8))
 """Request that reads through this descriptor recall the whole file, even on a mount with `norecall`."""
 LISTEN_NAMED = _request(154, IN | OUT, *LISTEN.argument.subcons)
 """Variant of LISTEN that returns a `NamedListenEntry` for each waiter."""
+SERVE_SPACE = _request(156, IN, *_u64("count rows"))
+"""Request that passes a plan of `count` bytes to the queue for free space.  The report replaces it in `rows`."""
+AWAIT_SHORTAGE = _request(157, IN, *_u64("milliseconds"))
+"""Request that waits until a request of any node is waiting for free space, but no longer than the given time."""
 
 FITRIM = Ioctl(0xC0185879, FixedStruct(*_u64("start length minimum")))
 """The standard Linux ioctl that fstrim(8) uses.  All fields are in bytes."""

@@ -56,6 +56,9 @@ class Command(IntEnum):
     POST_NAMED_RECALLS = 176
     TAKE_NAMED_RECALLS = 177
     NOTICE = 180
+    WANT_SPACE = 184
+    GRANT_SPACE = 185
+    SERVE_SPACE = 186
 
 
 _COMMANDS = frozenset(Command)
@@ -92,6 +95,7 @@ class GreetingFlag(IntFlag):
     FAREWELL = 1
     QUORUM = 2
     COMMIT_LOGS = 1 << 40
+    SPACE = 1 << 44
     NOTICES = 1 << 46
     VOLUME_KEY = 1 << 45
     NAMED_RECALLS = 1 << 47
@@ -130,6 +134,7 @@ EXTENSIONS = (
     | GreetingFlag.SYNCED
     | GreetingFlag.USES
     | GreetingFlag.NOTICES
+    | GreetingFlag.SPACE
 )
 """The extensions that a client offers in its greeting.  The server replies with the subset it supports (spec 07 §3)."""
 

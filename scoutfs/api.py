@@ -42,6 +42,7 @@ from scoutfs.format.acl import AclEntry, AclTag, parse_acl
 from scoutfs.format.block import BlockError
 from scoutfs.format.keys import InodeIndexType
 from scoutfs.format.quota import QuotaOp, QuotaRuleFlag, QuotaSource
+from scoutfs.format.space import ReleaserRank, SpacePlan, SpaceReport, SpaceRequest
 from scoutfs.format.uses import FileUse
 from scoutfs.format.xattr import IndxEntry, Xattr
 from scoutfs.ioctl.mounted_volume import BlockedCall, Description, MountedVolume
@@ -86,9 +87,13 @@ __all__ = [
     "QuotaOwner",
     "QuotaRuleFlag",
     "QuotaSource",
+    "ReleaserRank",
     "Rule",
     "RuleName",
     "ScoutfsError",
+    "SpacePlan",
+    "SpaceReport",
+    "SpaceRequest",
     "Statfs",
     "TooManyLinks",
     "Total",

@@ -38,7 +38,8 @@ PROMISED = {
     api: """
         BlockedCall ChangedWhileRead DamagedBlock DamagedItem DataExtent DirectoryEntry FileUse Filesystem INODE_BYTES
         IndexedInode Inode InodeIndexType LIMIT_PRIO Link MountedVolume NotFound OfflineError QuotaOwner REACHED_PRIO
-        Rule ScoutfsError Statfs TREE_XATTR Total charged_bytes extra_metadata limit_rule limited_owner walk""",
+        ReleaserRank Rule ScoutfsError SpacePlan SpaceReport SpaceRequest Statfs TREE_XATTR Total
+        charged_bytes extra_metadata limit_rule limited_owner walk""",
     api.Filesystem: """
         acl close contents data_segments extents getxattr inode last_stable_seq links listxattr lookup open orphans
         parent paths quota_rules read readdir readlink refresh resolve search_xattrs statfs totals walk_inodes
@@ -46,7 +47,7 @@ PROMISED = {
     api.MountedVolume: """
         add_quota_rule changes commit data_space delete_quota_rule describe describe_all extents fail_waiters indexed
         open own_inode punch_offline quota_rules quota_version read release set_attributes set_hidden stage sync totals
-        uses waiters want_recall""",
+        uses waiters want_recall await_shortage serve_space""",
     api.Inode: "data_seq data_version flags ino meta_seq mode offline_blocks online_blocks proj size",
     api.InodeIndexType: "DATA_SEQ META_SEQ",
     api.Statfs: "free_data_blocks free_files",

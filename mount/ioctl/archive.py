@@ -3,6 +3,7 @@
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from itertools import islice
 
 import trio
@@ -12,18 +13,22 @@ from scoutfs.files.attributes import has_privileges
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import Capability
 from scoutfs.files.data import archive
+from scoutfs.files.data.allocation import Preallocation
 from scoutfs.files.data.move_blocks import Move, move_blocks
 from scoutfs.files.errors import BadRange, NotFound, NotPermitted, Refused, Stale, WrongType
 from scoutfs.files.inode import BLOCK_SIZE, SIZE_MAX
 from scoutfs.files.items import NUMBER_MAX
 from scoutfs.format import ioctl as abi
+from scoutfs.format.block import FormatError
 from scoutfs.format.fixed import FixedStruct
+from scoutfs.format.net import MAX_DATA_LEN
 from scoutfs.format.recalls import WantedBlock
+from scoutfs.format.space import parse_plan
 from scoutfs.mount.callers.ioctl_worker import SHARED_SIZE
 from scoutfs.mount.ioctl.call import ROWS_MAX, Call, check_flags
 from scoutfs.mount.readwrite.open_file import ReadWriteOpenFile
 from scoutfs.mount.readwrite.runner import OperationRunner
-from scoutfs.mount.readwrite.staging_waiters import Waits
+from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
 
 _NOT_FOR_STAGING = os.O_APPEND | os.O_DIRECT | os.O_DSYNC
 _ERRNO_MAX = 4095
@@ -93,11 +98,25 @@ async def stage(call: Call, data_version: int, data: int, offset: int, length: i
                 if span:
                     left = max(span - (start - offset) // BLOCK_SIZE, 1)
                     options = options._replace(blocks=min(options.blocks, left))
-                done = await call.change(archive.stage, start, rest, data_version, options)
+                done = await _stage_some(call, start, rest, data_version, options)
                 start += done
                 rest = rest[done:]
                 runner.cache.pages.wake_waiters(ino)
     return length
+
+
+async def _stage_some(call: Call, start: int, data: memoryview, data_version: int, options: Preallocation) -> int:
+    """Stage as much as one operation takes.  Only our archiver waits for space; others get ENOSPC."""
+    runner = call.runner()
+
+    def step(batch: WriteBatch, ino: int) -> int:
+        with runner.client.space.limiting(batch.space, ino):
+            return archive.stage(batch, ino, start, data, data_version, options)
+
+    if not call.is_by_number:
+        return int(await call.change(archive.stage, start, data, data_version, options))
+    attempt = partial(call.change, step)
+    return int(await runner.staging.once_staged(Waits.SPACE, KernelLocks(), attempt, call.ino))
 
 
 async def punch_offline(
@@ -213,6 +232,29 @@ async def fail_waiters(call: Call, ino: int, ops: int, error: int) -> int:
     if ops & Waits.REMOTE:
         call.mount.relay.fail_remote(ino, error)
     return await call.runner().staging.fail(ino, 0, NUMBER_MAX, Waits(ops), error)
+
+
+async def serve_space(call: Call, count: int, rows: int) -> int:
+    """Pass a plan to the queue for free space, and return the size of the report, or 0 if the leader has no queue."""
+    client = call.writable().client
+    if count > MAX_DATA_LEN:
+        raise Refused(f"a plan cannot have {count} bytes")
+    plan = bytes(await call.read(rows, count))
+    try:
+        parse_plan(plan)  # the server would close the connection
+    except FormatError as error:
+        raise Refused(str(error)) from error
+    report = await client.space.serve(plan) or b""
+    await call.write(rows, report)
+    return len(report)
+
+
+async def await_shortage(call: Call, milliseconds: int) -> int:
+    """Wait until a request of any node is waiting for free space, but no longer than the given time."""
+    client = call.writable().client
+    with call.thread.interruptible_wait(), trio.move_on_after(milliseconds / 1000):
+        await client.space.wait_blocked()
+    return 0
 
 
 @asynccontextmanager

@@ -107,6 +107,8 @@ _TABLE = (
     _Row(abi.LISTEN_NAMED, _administrator, partial(archive.listen, layout=abi.NamedListenEntry)),
     _Row(abi.WANT_RECALL, _anyone, archive.want_recall),
     _Row(abi.FAIL_WAITERS, _administrator, archive.fail_waiters),
+    _Row(abi.SERVE_SPACE, _administrator, archive.serve_space),
+    _Row(abi.AWAIT_SHORTAGE, _administrator, archive.await_shortage),
     _Row(abi.GET_QUOTA_VERSION, _administrator, volume.quota_version),
     _Row(abi.FITRIM, _administrator, volume.trim),
 )

@@ -11,6 +11,7 @@ The modules:
     runner                       operations that may first have to finish a truncate or wait for data
     backed_pages                 block loans for mapped pages
     staging                      waits for offline data
+    space_waits                  waits for free space
     staging_waiters              the table of waiting requests
     blocking_waiters             the choice of the waiters that must give way
     lost_changes, loss_reports   changes that a fence discarded, and how syncs report them

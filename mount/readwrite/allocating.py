@@ -4,6 +4,7 @@ from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import Caller
 from scoutfs.files.data.writing import check_fits, need_online, preallocate
 from scoutfs.files.inode import BLOCK_SIZE
+from scoutfs.files.store import GrantNeeded
 from scoutfs.host.event_loop import next_turn
 from scoutfs.mount.kernel_cache.inode_state import outside
 from scoutfs.mount.readwrite.runner import OperationRunner
@@ -31,6 +32,7 @@ class Allocating:
         self._runner = runner
         self._ino = ino
         self._start = start
+        self._resume_at = start
         self._end = end
         self._caller = caller
         self._taken = taken
@@ -42,19 +44,22 @@ class Allocating:
         """Allocate the blocks that are missing, and announce the size unless it is kept.  May be called again."""
         cache = self._runner.cache
         found = cache.known(self._ino)
-        at = self._start
+        at, self._resume_at = self._resume_at, self._start
         try:
             while at < self._end:
                 if at > self._start:
                     await next_turn()
                 size, at = await self._runner.run(self._step, at)
+                self._runner.client.space.spent(self._ino)
                 self._size_seen(size)
                 found.size_state().seen(size)
                 cache.written(self._ino)
             # Even if an earlier call extended the file, since its size may not be announced yet.
             if not self._keep_size:
                 await cache.growth.announce({self._ino: found})
-        except BaseException:
+        except BaseException as error:
+            if isinstance(error, GrantNeeded):  # that happens at each step, so starting over would take quadratic time
+                self._resume_at = at
             # The kernel keeps its attributes after a failure, but the file may have grown.
             cache.changed(self._ino)
             raise
@@ -67,7 +72,9 @@ class Allocating:
         grows = not self._keep_size and self._end > inode.size
         if grows:
             need_online(batch, inode)
-        at = preallocate(batch, self._ino, at, self._end - at, self._caller, keep_size=True, took=self._taken.append)
+        with self._runner.client.space.limiting(batch.space, self._ino):
+            took = self._taken.append
+            at = preallocate(batch, self._ino, at, self._end - at, self._caller, keep_size=True, took=took)
         if grows and at >= self._end:
             preallocate(batch, self._ino, self._end - 1, 1, self._caller)
         return inode.size, at

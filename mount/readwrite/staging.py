@@ -34,10 +34,11 @@ from scoutfs.files.inode_item import InodeItem, read_inode_item
 from scoutfs.files.items import Items
 from scoutfs.files.long_scans import Progress
 from scoutfs.files.namespace.links import links
-from scoutfs.files.store import LockRequest, inode_request
+from scoutfs.files.store import GrantNeeded, LockRequest, inode_request
 from scoutfs.files.xattr.reading import find_xattr
 from scoutfs.format.ioctl import O_IOCTLS, POLICY_XATTR
 from scoutfs.format.payloads import LockMode
+from scoutfs.format.space import SpaceState
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.log import Log
@@ -57,6 +58,7 @@ from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.readwrite.backed_pages import BackedPages
 from scoutfs.mount.readwrite.blocking_waiters import HostThreads, StuckThreads, obstacles
 from scoutfs.mount.readwrite.scans import ask_in_steps
+from scoutfs.mount.readwrite.space_waits import SpaceWaits
 from scoutfs.mount.readwrite.staging_waiters import DataWaiters, KernelLocks, Waiter, Waits
 
 SCAN_INTERVAL = 0.25
@@ -68,14 +70,12 @@ LOOKERS_MAX = 1000
 LINKS_MAX = 1000
 """Maximum number of names of one file whose dentries are expired."""
 ARCHIVER_GRACE = 30.0
-"""Seconds for which writers on a full volume wait without any sign of the archiver, which may be starting up."""
+"""Seconds after its last sign of life for which our archiver counts as running."""
 RECALL_PATIENCE = 60.0
 """Seconds for which waiting requests may block other threads while our archiver is running.
 
 The archiver needs none of the kernel's locks, so the recall can still complete.
 """
-FIRST_PAUSE, LONGEST_PAUSE = 0.05, 0.5
-"""First and longest pause, in seconds, between the attempts of a writer that is waiting for free space."""
 REFUSAL_LOG_INTERVAL = 600.0
 """Minimum number of seconds between two log lines about calls that `norecall` has failed."""
 
@@ -127,7 +127,7 @@ class StagingWaits:
         self._calls = Calls()
         self._stuck = StuckThreads()
         self._watch_begun = trio.Event()
-        self._full_since = float("-inf")
+        self._space = SpaceWaits(client, self.waiters, self.has_archiver)
 
     async def once_staged[Result](
         self,
@@ -140,6 +140,7 @@ class StagingWaits:
     ) -> Result:
         """Call `attempt` and return its result, retrying after offline data is staged or space is freed.
 
+        op: kind of the request; SPACE stands for the archiver's own staging
         locks: locks that the kernel holds for the request
         ino: file for which the attempt allocates blocks, if any
         must_wait: wait for offline data even with `norecall`
@@ -150,7 +151,6 @@ class StagingWaits:
         pages = self._cache.pages
         stalled = partial(pages.staging, is_write=op is Waits.WRITE)
         waiter = None
-        pause = FIRST_PAUSE
         is_write_back = op is Waits.WRITE and not locks.inode  # it must not wait for space; see `backed_pages`
         # A write-back has no caller to tell, and its stores would be lost.
         must_wait |= is_write_back and locks.pages is not None
@@ -164,6 +164,7 @@ class StagingWaits:
                         self._log_refusal(error.ino)
                         raise
                     waiter = self.waiters.add(error, op, locks, waiter)
+                    self._space.end(waiter)
                 except QuotaExceeded:
                     if is_write_back:
                         raise
@@ -172,17 +173,18 @@ class StagingWaits:
                     if self._backed.returns == returns:
                         raise
                     continue
-                except NoDataSpace:
+                except (NoDataSpace, GrantNeeded) as error:
                     if is_write_back:
                         raise
+                    shortage = error.with_traceback(None)  # its frames would keep the data of a write in memory
                     waiter = self.waiters.add(OfflineError(ino, 0, 0), Waits.SPACE, locks, waiter)
                 # Another node needs the cluster lock to stage the data, so its revocation must skip these pages.
                 with nullcontext() if locks.pages is None else stalled(waiter.ino, *locks.pages):
                     if waiter.op is Waits.SPACE:
-                        await self._backed.reclaim()
+                        if isinstance(shortage, NoDataSpace) or SpaceState.BLOCKED in self._client.space.state:
+                            await self._backed.reclaim()
                         if self._backed.returns == returns:
-                            await self._wait_for_space(pause)
-                            pause = min(2 * pause, LONGEST_PAUSE)
+                            await self._space.wait(waiter, shortage, is_recall=op is Waits.SPACE)
                         continue
                     if locks.inode or locks.pages:
                         await self._watch(waiter.ino)
@@ -191,6 +193,7 @@ class StagingWaits:
         finally:
             if waiter is not None:
                 self.waiters.remove(waiter)
+                self._space.end(waiter)
                 if locks.pages is not None and op is not Waits.READ:
                     # Any revocation during the wait skipped these pages, so they may be stale.
                     pages.invalidate_after_reply(waiter.ino, *locks.pages)
@@ -296,16 +299,6 @@ class StagingWaits:
             self._refusal_logged_at = trio.current_time()
             text = f"inode {ino} is offline, and calls that need offline data fail because of the option norecall"
             self._log(logging.WARNING, f"{text}: run scoutfs archive recall FILE, or remount with recall")
-
-    async def _wait_for_space(self, pause: float) -> None:
-        """Sleep for `pause` seconds so that the archiver can free blocks.  Raises NoDataSpace if none is running."""
-        if not await self.has_archiver():
-            raise NoDataSpace("no free data block is left")
-        if self._full_since <= self.waiters.listened_at:
-            self._full_since = trio.current_time()
-        if trio.current_time() - self._full_since > ARCHIVER_GRACE:
-            raise NoDataSpace("no free data block is left, and scoutfs-archive is not running on this host")
-        await trio.sleep(pause)
 
     async def _give_way(self, waiters: list[Waiter], blocked: set[Sleep]) -> None:
         """Fail the waiting requests that block one of the `blocked` threads, and any abandoned readahead."""

@@ -4,7 +4,7 @@ Rule numbers refer to spec 05 §10.6.
 """
 
 import os
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 
 import trio
@@ -15,7 +15,7 @@ from scoutfs.files.data.extent_changes import extent_at
 from scoutfs.files.data.writing import write
 from scoutfs.files.errors import NoSpace, NotPermitted, OfflineError, QuotaExceeded, TruncatePending
 from scoutfs.files.inode import BLOCK_SIZE
-from scoutfs.files.store import inode_request
+from scoutfs.files.store import GrantNeeded, inode_request
 from scoutfs.format.checksum import Buffer
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.callers.credentials import writer
@@ -215,7 +215,7 @@ class Write:
             return False
         try:
             old_size, actual_offset = client.try_run(_write_all, self)
-        except trio.WouldBlock, _NoRoom, NotPermitted, OfflineError, QuotaExceeded, TruncatePending:
+        except trio.WouldBlock, _NoRoom, GrantNeeded, NotPermitted, OfflineError, QuotaExceeded, TruncatePending:
             return False
         self._written(old_size, self.offset, actual_offset, length)
         if not self.direct:
@@ -373,7 +373,9 @@ def _write_some(batch: WriteBatch, job: Write, offset: int, data: Buffer) -> tup
     size = batch.open(ino).size
     if not job.pages:
         at = size if job.appends else offset
-        length = write(batch, ino, at, data, writer(job.request), preallocation).length
+        # Only the start of a write waits for a grant, so that no other node's append lands in the middle of this one.
+        with job.runner.client.space.limiting(batch.space, ino) if offset == job.offset else nullcontext():
+            length = write(batch, ino, at, data, writer(job.request), preallocation).length
         if not job.direct:
             stale_ranges.in_pages(ino, at, at + length)
         return size, at, length

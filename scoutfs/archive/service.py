@@ -12,8 +12,8 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Collection, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import NoReturn
 
@@ -27,12 +27,14 @@ from scoutfs.archive.files.marks import WorkQueue
 from scoutfs.archive.files.policy import DAY
 from scoutfs.archive.files.scanner import FileMarker, Scanner, readable_files, skipping_damage
 from scoutfs.archive.files.volume import MODULE_LEADS, ArchivedVolume, read_fsid, read_policy
-from scoutfs.archive.jobs import collector, copier, recall, space, status
+from scoutfs.archive.jobs import collector, recall, space, status
 from scoutfs.archive.jobs.copier import FILES_MAX
 from scoutfs.archive.jobs.expiry import round_interval
 from scoutfs.archive.jobs.heartbeat import Beat, Heartbeat
 from scoutfs.archive.jobs.lanes import SizeLanes
+from scoutfs.archive.jobs.pipeline import copy_and_release
 from scoutfs.archive.jobs.probe import TargetProbe
+from scoutfs.archive.jobs.queue_releaser import QueueReleaser
 from scoutfs.archive.jobs.recall_meter import RecallMeter
 from scoutfs.archive.jobs.reconcile import reconcile
 from scoutfs.archive.jobs.waiters import RECALLS_MAX, WaiterService
@@ -86,16 +88,17 @@ def _serve_mount(directory: str) -> NoReturn:
     volume = _open_when_needed(directory)
     probe = TargetProbe(volume)
     meter = RecallMeter(volume)
-    if volume.has_cluster_locks:
-        _start(volume, _Background(volume, probe, meter).run)
-    _start(volume, partial(_refresh, volume))
     waiters = WaiterService(volume, meter)
+    releaser = QueueReleaser(volume, partial(_start_batch, volume), waiters.writers, probe.doubt)
+    if volume.has_cluster_locks:
+        _start(volume, _Background(volume, probe, meter, releaser).run)
+    _start(volume, partial(_refresh, volume))
     _start(volume, partial(_publish, volume, waiters, probe))
     while volume.stored_policy is None:
         time.sleep(TICK)
     _start(volume, probe.run)
     _start(volume, partial(_publish_recalls, meter))
-    for work in [waiters.make_room, *[waiters.recall_files] * RECALLS_MAX]:
+    for work in [releaser.keep_in_touch, releaser.run, *[waiters.recall_files] * RECALLS_MAX]:
         _start(volume, work)
     while True:
         waiters.listen()
@@ -151,8 +154,9 @@ def _publish(volume: ArchivedVolume, waiters: WaiterService, probe: TargetProbe)
 class _Background:
     """Background jobs, which one host runs for the whole cluster.  Each has a thread, so none delays the others."""
 
-    def __init__(self, volume: ArchivedVolume, probe: TargetProbe, meter: RecallMeter) -> None:
+    def __init__(self, volume: ArchivedVolume, probe: TargetProbe, meter: RecallMeter, releaser: QueueReleaser) -> None:
         self._volume = volume
+        self._releaser = releaser
         self._probe = probe
         self._meter = meter
         self._errors: dict[str, str] = {}
@@ -187,13 +191,13 @@ class _Background:
         """
         volume = self._volume
         heartbeat = Heartbeat(volume)
+        self._releaser.is_leading = True
         _log.info("%s: this host is running the background jobs", volume.name)
         _start(volume, partial(self._repeat, "counting", self._scan, lambda: TICK, needs_archive=False))
         jobs: dict[str, tuple[Callable[[], None], Callable[[], float]]] = {
             "copying": (partial(self._copy, WorkQueue.NEW), lambda: volume.policy.copy_after / 4),
             "copying large files": (partial(self._drain, 0), lambda: TICK),
             "copying huge files": (partial(self._drain, 1), lambda: TICK),
-            "releasing": (partial(space.enforce_watermarks, volume), lambda: min(volume.policy.copy_after, 10)),
             "releasing for users": (self._serve_requests, lambda: TICK),
             "cataloging": (self._catalog, lambda: min(volume.policy.copy_after, 60)),
             "reviewing": (self._review, lambda: min(6 * max(volume.policy.copy_after, 1), REVIEW_INTERVAL)),
@@ -203,7 +207,8 @@ class _Background:
         for name, (job, interval) in jobs.items():
             _start(volume, partial(self._repeat, name, job, interval))
         while True:
-            heartbeat.publish(Beat(time.time(), self._scanned_at, self._cataloged_at), self._stall() | self._errors)
+            errors = self._stall() | self._releaser.problems() | self._errors
+            heartbeat.publish(Beat(time.time(), self._scanned_at, self._cataloged_at), errors)
             if self._probe.should_hand_over():
                 raise ScoutfsError("another host can reach the target, and takes over the background jobs")
             time.sleep(TICK)
@@ -276,8 +281,7 @@ class _Background:
         self._copy_files(self._lanes.divert(inodes, self._copy_files))
 
     def _copy_files(self, inos: Iterable[int]) -> None:
-        for _ in copier.copy(self._volume, inos):
-            pass
+        self._releaser.pipeline.copy(inos)
 
     def _drain(self, lane: int) -> None:
         for work, inos in self._lanes.take(lane):
@@ -293,7 +297,7 @@ class _Background:
         for batch in catalog.batches(inos, FILES_MAX):
             files = filter(None, map(volume.describe, batch))
             asked = [file.inode.ino for file in files if file.inode.nlink and marks.REQUEST in file.xattrs]
-            for ino, _ in space.copy_and_release(volume, asked):
+            for ino, _ in copy_and_release(volume, asked):
                 with suppress(ScoutfsError, OSError), open(volume.open(ino, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
                     os.removexattr(file.fileno(), marks.REQUEST)
 
@@ -329,14 +333,34 @@ def _start(volume: ArchivedVolume, work: Callable[[], object]) -> None:
     threading.Thread(target=_fatally, args=(volume.name, work), daemon=True).start()
 
 
+def _start_batch(volume: ArchivedVolume, work: Callable[[], None]) -> None:
+    """Run a function that should return, in a thread.  If it raises, exit the process."""
+
+    def run() -> None:
+        with _exiting_on_error(volume.name):
+            work()
+
+    threading.Thread(target=run, daemon=True).start()
+
+
 def _fatally(name: str, work: Callable[[], object]) -> NoReturn:
     """Run a function that should never return.  If it returns or raises, exit the process."""
-    try:
+    with _exiting_on_error(name):
         work()
+    os._exit(1)
+
+
+@contextmanager
+def _exiting_on_error(name: str) -> Iterator[None]:
+    is_done = False
+    try:
+        yield
+        is_done = True
     except (ScoutfsError, OSError) as error:
         _log.warning("%s: restarting: %s", name, str(error).removeprefix(f"{name}: "))
     except Exception:
         _log.exception("%s: internal error", name)
         raise
     finally:
-        os._exit(1)
+        if not is_done:
+            os._exit(1)

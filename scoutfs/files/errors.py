@@ -96,7 +96,11 @@ class NoSpace(FileError):
 
 
 class NoDataSpace(NoSpace):
-    """The data device has no free blocks left (ENOSPC)."""
+    """The data device has no free blocks left (ENOSPC).  `blocks` is the number that was wanted."""
+
+    def __init__(self, text: str, blocks: int = 1) -> None:
+        super().__init__(text)
+        self.blocks = blocks
 
 
 class OtherProject(FileError):

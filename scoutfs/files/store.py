@@ -140,6 +140,17 @@ class CommitNeeded(ScoutfsError):
         super().__init__("a commit is needed before more data blocks can be written", errno.ENOBUFS)
 
 
+class GrantNeeded(ScoutfsError):
+    """Free blocks are rationed, so the operation must ask for `blocks` and run again (spec 07 §3.14).
+
+    Unlike NoSpace, this also undoes the part of a write that needed no new block, so that an append stays whole.
+    """
+
+    def __init__(self, blocks: int) -> None:
+        super().__init__("free blocks are rationed", errno.ENOSPC)
+        self.blocks = blocks
+
+
 class VersionNotOpen(CommitNeeded):
     """Signal that an operation would overwrite committed data.
 
@@ -159,6 +170,8 @@ class DataSpace(Protocol):
     """Size of the device in blocks."""
     wants_commit: bool
     """True if free space is low and a commit could make more available."""
+    allowance: int | None
+    """Blocks that each allocation of the current operation may take, while they are rationed; otherwise None."""
 
     def allocate(self, count: int) -> tuple[int, int]:
         """Allocate up to `count` contiguous blocks, and return (first block, number allocated).

@@ -19,6 +19,7 @@ from scoutfs.files.quota_rules import Rule, decode_rule, encode_rule
 from scoutfs.files.xattr.indexes import IndexedInode, Total
 from scoutfs.files.xattr.reading import read_xattrs
 from scoutfs.format import ioctl as abi
+from scoutfs.format import space
 from scoutfs.format.block import BlockError
 from scoutfs.format.fixed import FixedStruct
 from scoutfs.format.keys import FsType
@@ -369,6 +370,21 @@ class MountedVolume:
         If `for_space` is True, fail the calls that are waiting for free space instead.
         """
         self._call(abi.FAIL_WAITERS, ino=ino, error=error, ops=abi.WAITS_FOR_SPACE if for_space else _OFFLINE_WAITS)
+
+    def serve_space(self, plan: space.SpacePlan) -> space.SpaceReport | None:
+        """Offer to free space for the cluster's queue.  Returns None if this node or the leader runs version 0.4.0."""
+        data = space.build_plan(plan)
+        try:
+            size, _, rows = self._call(abi.SERVE_SPACE, os.O_RDONLY, data, count=len(data))
+        except ScoutfsError as error:
+            if error.errno != errno.ENOTTY:
+                raise
+            return None
+        return space.parse_report(rows[:size]) if size else None
+
+    def await_shortage(self, seconds: float) -> None:
+        """Wait until a request of any node is waiting for free space, but no longer than `seconds`."""
+        self._call(abi.AWAIT_SHORTAGE, milliseconds=int(1000 * seconds))
 
     def _describe_first(self, inos: list[int]) -> list[Description | None]:
         """Return the descriptions of as many leading inodes as fit into one request."""

@@ -24,6 +24,7 @@ from scoutfs.network.session import PeerRequest, ServerSession, SessionError
 from scoutfs.server.locks.lock_and_omap import LockAndOmapService
 from scoutfs.server.locks.recall_board import RecallBoard
 from scoutfs.server.requests import VolumeRequests
+from scoutfs.server.space.service import SpaceService
 from scoutfs.server.trees.items import Declined
 
 Handler = Callable[[int, ServerSession, PeerRequest], None]
@@ -35,7 +36,7 @@ WrongSize = Callable[[ServerSession, PeerRequest, str], None]
 Spawn = Callable[..., None]
 """Function that starts an async function with its arguments as a task, like `trio.Nursery.start_soon`."""
 
-_SENT_BY_SERVERS = frozenset({Command.SYNC_LOG_TREES, Command.LOCK_RECOVER, Command.PROGRESS})
+_SENT_BY_SERVERS = frozenset({Command.SYNC_LOG_TREES, Command.LOCK_RECOVER, Command.PROGRESS, Command.GRANT_SPACE})
 
 _ANY_SIZE = object()
 """Marker for a command whose handler checks the payload size itself."""
@@ -77,6 +78,7 @@ class RequestDispatcher:
 
     volume: handles the commands that read or change the volume
     locks: handles the commands that involve other nodes rather than the volume
+    space: handles the requests for free data blocks
     commit_logs: returns the response to COMMIT_LOGS
     statfs: counts the free space
     roots: reads the roots of the committed trees
@@ -90,6 +92,7 @@ class RequestDispatcher:
         self,
         volume: VolumeRequests,
         locks: LockAndOmapService,
+        space: SpaceService,
         commit_logs: Callable[[int, bytes], Awaitable[bytes]],
         statfs: Callable[[], Awaitable[Statfs]],
         roots: Callable[[], Awaitable[Roots]],
@@ -116,7 +119,7 @@ class RequestDispatcher:
         self._routes = {
             Command.ALLOC_INODES: _Route(task(volume.alloc_inodes), NetCount),
             Command.GET_LOG_TREES: _Route(task(volume.get_log_trees)),
-            Command.COMMIT_LOG_TREES: _Route(task(volume.commit_log_trees), LogTrees),
+            Command.COMMIT_LOG_TREES: _Route(task(partial(space.watch_commit, volume.commit_log_trees)), LogTrees),
             Command.GET_ROOTS: _Route(shared("reading the roots", roots, build_roots), wrong_size=_send_empty_roots),
             Command.GET_LAST_SEQ: _Route(task(volume.get_last_seq)),
             Command.LOCK: _Route(locks.lock, NetLock, _disconnect),
@@ -143,6 +146,8 @@ class RequestDispatcher:
             Command.LEND: _Route(task(volume.lend), NetLend),
             Command.SYNCED: _Route(task(volume.synced)),
             Command.COMMIT_LOGS: _Route(task(commit_logs), NetCommitLogs),
+            Command.WANT_SPACE: _Route(space.want_space, _ANY_SIZE),
+            Command.SERVE_SPACE: _Route(space.serve_space, _ANY_SIZE),
             Command.POST_RECALLS: _Route(partial(_recalls, board.post, NetRecall), _ANY_SIZE),
             Command.TAKE_RECALLS: _Route(partial(_recalls, board.take, NetRecall), _ANY_SIZE),
             Command.POST_NAMED_RECALLS: _Route(partial(_recalls, board.post, NetNamedRecall), _ANY_SIZE),

@@ -36,6 +36,7 @@ from scoutfs.server.kernel_hosts import record_kernel_host
 from scoutfs.server.locks.lock_and_omap import LockAndOmapService
 from scoutfs.server.membership import MembersHandler
 from scoutfs.server.requests import MERGE_WAIT_DEFAULT_MS, VolumeRequests
+from scoutfs.server.space.service import SpaceService
 from scoutfs.server.trees.group_commit import GroupCommit
 from scoutfs.server.trees.log_commits import AwaitedCommits
 from scoutfs.server.trees.mounted_clients import RecordedNode, forget, set_member
@@ -103,9 +104,13 @@ class Service:
         self._log_commits = AwaitedCommits(
             volume, self._ask_to_commit, self._shares_commits, self._requests.recovered, self._replays.failed
         )
+        self._space = SpaceService(
+            self._space_sessions, statfs, lambda: volume.stable, self._ask_to_commit, self._wake_all
+        )
         self._dispatcher = RequestDispatcher(
             volume=self._requests,
             locks=self._locks,
+            space=self._space,
             commit_logs=self._log_commits.commit_logs,
             statfs=statfs,
             roots=roots,
@@ -184,6 +189,7 @@ class Service:
             self._free_merged_trees,
             partial(self._locks.resume_file_locks, self._wake_all),
             self._requests.renew_transactions,
+            self._space.run,
             partial(advance_generation, self._volume, self._test_storage),
             self._recovery.watch_members,
             self._fence_until_stopped,
@@ -378,6 +384,10 @@ class Service:
         client = self.clients.clients.get(rid)
         return None if client is None else client.session
 
+    def _space_sessions(self) -> dict[int, ServerSession]:
+        sharing = (rid for rid, shared in self._extensions.items() if GreetingFlag.SPACE in shared)
+        return {rid: session for rid in sharing if (session := self._session(rid)) is not None}
+
     def _shares_commits(self, rid: int) -> bool:
         return GreetingFlag.COMMITS in self._extensions.get(rid, GreetingFlag.NONE)
 
@@ -508,6 +518,7 @@ class Service:
         self._authority.forget(rid)
         self._extensions.pop(rid, None)
         self._locks.leave(rid)
+        self._space.leave(rid)
         self._wake_all()
         try:
             await self._requests.reclaim(rid)
@@ -548,6 +559,7 @@ class Service:
             request = next(view for view in fenced if view.rid == rid)
             if not request.replay_error:
                 self._history.fenced(request, trio.current_time(), is_member=node is None or node.member)
+            self._space.leave(rid)
             await self._requests.end_commits(rid)
             if not await self._replays.attempt(request):
                 self._locks.leave(rid, self._replays.needed_locks(rid))

@@ -27,6 +27,7 @@ from scoutfs.archive.files.lock_files import ROOT_INO
 from scoutfs.archive.files.marks import WorkQueue
 from scoutfs.archive.files.scanner import FileMarker, Scanner
 from scoutfs.archive.jobs import collector, copier, recall, releaser, space
+from scoutfs.archive.jobs.pipeline import ReleasePipeline, copy_and_release
 from scoutfs.archive.jobs.reconcile import reconcile
 from scoutfs.archive.restore import conflicts, restore
 from scoutfs.archive.targets.targets import ColdObject
@@ -96,6 +97,14 @@ class Interruption(NamedTuple):
 
     step: int
     event: str | Callable[[], object]
+
+
+def release_files(volume: MemoryVolume, *, is_urgent: bool = False) -> bool:
+    """Enforce the watermarks, or free a block for a waiting program, one batch at a time; return True if it tried."""
+    releases = space.ReleaseChooser(volume, ReleasePipeline(volume, lambda work: work()))
+    if is_urgent:
+        return releases.make_room(BLOCK, ()) or releases.release_open(BLOCK, ())
+    return releases.enforce_watermarks()
 
 
 class ArchiveModel:
@@ -272,7 +281,7 @@ class ArchiveModel:
         self.command(lambda: copier.copy(self.volume, inos), interruption)
 
     def release(self, inos: list[int], interruption: Interruption | None = None) -> None:
-        if self.command(lambda: space.copy_and_release(self.volume, inos), interruption):
+        if self.command(lambda: copy_and_release(self.volume, inos), interruption):
             for ino in inos:
                 inode = self.volume.inode(ino)
                 if inode.offline_blocks and not self._has_copy(ino):
@@ -298,7 +307,7 @@ class ArchiveModel:
 
         def job() -> Iterator[object]:
             volume.capacity = volume.capacity - volume.data_space()[0]
-            yield space.make_room(volume, ()) if is_urgent else space.enforce_watermarks(volume)
+            yield release_files(volume, is_urgent=is_urgent)
 
         self.scan()
         self.let_pass(COPY_AFTER)

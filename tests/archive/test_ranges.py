@@ -10,7 +10,7 @@ from scoutfs.api import BlockedCall
 from scoutfs.archive.files import marks
 from scoutfs.archive.files.contents import BadCopy, PackReader
 from scoutfs.archive.files.ranges import RecallRange
-from scoutfs.archive.jobs import recall, releaser, space
+from scoutfs.archive.jobs import pipeline, recall, releaser
 from scoutfs.archive.jobs.waiters import WaiterService
 from scoutfs.archive.targets import packs
 from scoutfs.archive.targets.packs import LINE_SIZE, Checksum, CopyRecord
@@ -33,7 +33,7 @@ class Reader:
     def __init__(self, model: ArchiveModel, data: bytes = NOISE) -> None:
         self.volume, self.data, self.ino = model.volume, data, model.write("large")
         self.volume.write(self.ino, data)
-        assert space.copy_and_release(self.volume, [self.ino]) == [(self.ino, None)]
+        assert pipeline.copy_and_release(self.volume, [self.ino]) == [(self.ino, None)]
         self.volume.use(self.ino, stays_open=True)
         self.record = CopyRecord.parse(self.volume.nodes[self.ino].xattrs[RECORD])
         self.downloads = model.store.downloads
@@ -87,7 +87,7 @@ def test_the_reads_of_file_1_fetch_under_16_mib_and_so_does_the_release(model: A
     assert reader.online <= sum(reader.downloads) < 15.1 * MIB
     reader.downloads.clear()
     before = model.store.names("packs")
-    assert space.copy_and_release(model.volume, [reader.ino]) == [(reader.ino, None)]
+    assert pipeline.copy_and_release(model.volume, [reader.ino]) == [(reader.ino, None)]
     assert (reader.online, model.store.names("packs")) == (0, before)
     assert 14 * MIB < sum(reader.downloads) < 15.1 * MIB
 
@@ -188,7 +188,7 @@ def test_a_damaged_list_is_rebuilt_only_once(model: ArchiveModel, outlined: Read
 
 def test_an_online_part_stays_if_its_copy_has_gone_bad(model: ArchiveModel, partial_ino: int):
     model.damage_pack(partial_ino, "data")
-    space.copy_and_release(model.volume, [partial_ino])
+    pipeline.copy_and_release(model.volume, [partial_ino])
     assert (model.state(partial_ino), model.volume.inode(partial_ino).online_blocks) == ("lost", 1)
 
 
@@ -203,7 +203,7 @@ def test_a_good_part_does_not_clear_the_damage_of_another(model: ArchiveModel):
         model.damage_pack(ino := model.add_released("a", "sparse"), "data")
         model.read_block(ino, 0)
         model.read_block(ino, 2)
-        space.copy_and_release(model.volume, [ino])
+        pipeline.copy_and_release(model.volume, [ino])
     assert (model.state(ino), model.volume.inode(ino).online_blocks) == ("lost", 1)
 
 

@@ -6,17 +6,17 @@ import pytest
 
 from scoutfs.api import FileUse
 from scoutfs.archive import administration
-from scoutfs.archive.jobs import queues, space
+from scoutfs.archive.jobs import pipeline, queues
 from tests.archive.memory_host import block_ranges
 from tests.archive.memory_volume import BLOCK
-from tests.archive.model import COPY_AFTER, DAY, ArchiveModel
+from tests.archive.model import COPY_AFTER, DAY, ArchiveModel, release_files
 
 
 @pytest.fixture(autouse=True)
 def small_volume(model: ArchiveModel, monkeypatch: pytest.MonkeyPatch) -> None:
     administration.change(model.volume, ["release-min-size=0"])
     model.volume.capacity = 20 * BLOCK
-    monkeypatch.setattr(space, "ROOM_MIN", BLOCK)
+    monkeypatch.setattr(pipeline, "BATCH_MIN", BLOCK)
 
 
 def add(model: ArchiveModel, count: int, *, released: bool = False) -> list[int]:
@@ -43,10 +43,7 @@ def released(model: ArchiveModel, *, is_urgent: bool = False) -> set[int]:
     volume = model.volume
     online = {ino for ino in model.files if volume.inode(ino).online_blocks}
     model.scan()
-    if is_urgent:
-        assert space.make_room(volume, ())
-    else:
-        space.enforce_watermarks(volume)
+    assert release_files(volume, is_urgent=is_urgent) or not is_urgent
     model.check()
     return {ino for ino in online if not volume.inode(ino).online_blocks}
 

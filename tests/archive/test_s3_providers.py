@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 
 from scoutfs.archive.files.contents import PackReader
-from scoutfs.archive.jobs import copier, recall, releaser, space
+from scoutfs.archive.jobs import copier, pipeline, recall, releaser
 from scoutfs.archive.targets import cold, packs, retries, s3, s3_client
 from scoutfs.archive.targets.s3 import S3Target
 from scoutfs.archive.targets.targets import ColdObject, ObjectExists, TargetError, no_upload_log
 from tests.archive.memory_host import MemoryHost
-from tests.archive.model import COPY_AFTER, ArchiveModel
+from tests.archive.model import COPY_AFTER, ArchiveModel, release_files
 from tests.archive.scripted_bucket import Refusal, Request, ScriptedBucket
 from tests.mounted.archive.servers import KEY, credentials
 
@@ -138,14 +138,14 @@ def test_an_upload_that_cannot_be_completed_is_started_anew(bucket: ScriptedBuck
     assert bucket.uploads == {}
 
 
-def test_a_waiting_program_is_not_kept_behind_an_outage(bucket: ScriptedBucket, site: ArchiveModel):
-    site.write("file")
+def test_an_upload_for_a_waiting_program_outlasts_an_outage(bucket: ScriptedBucket, site: ArchiveModel):
+    ino = site.write("file")
     site.scan()
     site.let_pass(COPY_AFTER)
     site.volume.capacity -= site.volume.data_space()[0]
     bucket.rule = refusing("part", ERROR, 20)
-    with pytest.raises(TargetError, match="InternalError"):
-        space.make_room(site.volume, ())
+    release_files(site.volume, is_urgent=True)
+    assert not site.volume.inode(ino).online_blocks
     assert bucket.uploads == {}
 
 
@@ -360,7 +360,7 @@ def test_a_thaw_asks_once_for_each_pack(
     monkeypatch.setattr(cold, "LIFETIME", 600)
     monkeypatch.setattr(s3, "PART_SIZE", 1 << 20)
     inos = [site.write(f"file{number}") for number in range(10)]
-    space.copy_and_release(site.volume, inos)
+    pipeline.copy_and_release(site.volume, inos)
     bucket.cold = {name for name in bucket.objects if name.startswith("packs/")}
     if is_in_progress:
         bucket.rule = refusing("restore", (409, "RestoreAlreadyInProgress"))
@@ -373,7 +373,7 @@ def test_a_reader_notices_the_end_of_a_thaw(
     bucket: ScriptedBucket, site: ArchiveModel, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(cold, "LIFETIME", 0)
-    space.copy_and_release(site.volume, [ino := site.write("file")])
+    pipeline.copy_and_release(site.volume, [ino := site.write("file")])
     bucket.cold, reader = set(bucket.objects), PackReader(site.volume)
     for _ in range(2):
         with pytest.raises(ColdObject):

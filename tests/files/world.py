@@ -157,6 +157,7 @@ class Space:
 
     def __init__(self, total_blocks: int = 1 << 20) -> None:
         self.total_blocks = total_blocks
+        self.allowance = None
         self.run_max = 1 << 20
         self.available = [(FIRST_BLKNO, total_blocks - FIRST_BLKNO)]
         self.freed: list[tuple[int, int]] = []

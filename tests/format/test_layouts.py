@@ -304,6 +304,9 @@ def test_constants_have_the_values_of_the_specification() -> None:
         "COMMIT_LOGS": 165,
         "USES": 168,
         "NOTICE": 180,
+        "WANT_SPACE": 184,
+        "GRANT_SPACE": 185,
+        "SERVE_SPACE": 186,
     }
     assert [int(command) for command in net.Command if command < 128] == list(range(20))
 

@@ -9,6 +9,7 @@ from typing import Any
 import trio
 
 from scoutfs.client.volume.ino_pools import InoPools
+from scoutfs.client.volume.space_requests import SpaceRequests
 from scoutfs.client.volume.windows import Windows
 from scoutfs.files.batch import run_operation
 from scoutfs.files.data.extent_map import Piece, spans_of
@@ -47,6 +48,7 @@ class MemoryClient:
         self.volume = SimpleNamespace(super=SimpleNamespace(total_data_blocks=self.total_data_blocks))
         self.upkeep = SimpleNamespace(run=lambda batch, operation, *arguments: operation(batch, *arguments))
         self.transactions = SimpleNamespace(windows=Windows())
+        self.space = SpaceRequests(SimpleNamespace(), SimpleNamespace(), lambda blocks: None)
         self.waiting_for = ""
         self.commits = 0
         self.kept: set[int] = set()

@@ -5,6 +5,7 @@ from collections import Counter
 from tests.world import archive_search
 from tests.world.archive_search import ArchiveSearch
 from tests.world.daemon_search import DaemonSearch, ModuleSearch
+from tests.world.ingest_search import IngestSearch
 from tests.world.search import FullMetadataSearch, Search
 from tests.world.world import World
 
@@ -36,7 +37,9 @@ def search(world: World) -> Counter[str]:
     return kind(world).run()
 
 
-def _kind(seed: int) -> type[Search]:
+def _kind(seed: int) -> type[Search | IngestSearch]:
+    if seed % 100 in (8, 18, 28, 38):
+        return IngestSearch
     if seed % 100 in (89, 99):  # few, because filling takes long
         return FullMetadataSearch
     return (LASTING_KINDS if has_lasting_fault(seed) else KINDS)[seed % len(KINDS)]

@@ -21,6 +21,12 @@ def test_guarantees_hold_under_random_faults_and_commands(seed: int) -> None:
     assert not run.failure, run.report()
 
 
+@pytest.mark.parametrize("seed", [2010, 103000, 107144])
+def test_seeds_that_fill_the_volume(seed: int) -> None:
+    run = simulate(search, seed)
+    assert not run.failure, run.report()
+
+
 def short_search(world: World, kind: type[Search], seconds: float, garbage: int) -> None:
     keep = [object() for _ in range(garbage)]  # noqa: F841 - moves all later objects to other addresses
     kind(world).run(seconds)

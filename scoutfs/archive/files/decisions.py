@@ -1,6 +1,6 @@
 """Per-file decisions: when to copy a file, whether to release it, and whether a comparison is still valid.  Pure."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from enum import Enum, auto
 
 from scoutfs.api import Description, Inode
@@ -9,6 +9,9 @@ from scoutfs.archive.files.marks import SECOND, ArchiveState
 from scoutfs.archive.files.policy import Policy
 from scoutfs.archive.files.recency import Candidate
 from scoutfs.archive.targets.packs import BLOCK_SIZE
+
+_QUIET_SHARE = 10
+"""Divisor for `is_finished`: the share of the time since its creation for which a file has to be quiet."""
 
 
 class CopyPurpose(Enum):
@@ -124,14 +127,45 @@ def excess(free: int, total: int, percent: int) -> int:
     return total - free - total * percent // 100
 
 
-def release_batch(candidates: Iterator[Candidate], wanted: int, files_max: int) -> dict[int, Candidate]:
-    """Take up to `files_max` files from `candidates`, enough to free `wanted` bytes; return them by inode number."""
+def online_bytes(inode: Inode) -> int:
+    """Return the bytes that a release of a file should free."""
+    return inode.online_blocks * BLOCK_SIZE or (0 if inode.offline_blocks else inode.size)  # else it is preallocated
+
+
+def is_finished(inode: Inode, now: float, copy_after: int) -> bool:
+    """Return True if a closed file may be copied and released ahead of `copy_after`, because space is short.
+
+    A file that has been written for a long time, like a log that is opened for each line, has to be quiet for longer.
+    """
+    written_for = (inode.mtime - inode.crtime) / SECOND
+    return has_waited(inode.mtime / SECOND, now, min(copy_after, written_for / _QUIET_SHARE))
+
+
+def release_batches(
+    candidates: Iterator[Candidate], size: Callable[[], int], files_max: int
+) -> Iterator[dict[int, Candidate]]:
+    """Yield batches of about `size()` bytes, by inode number.  A larger file is a batch of its own."""
     batch: dict[int, Candidate] = {}
-    while wanted > 0 and len(batch) < files_max:
-        candidate = next(candidates, None)
-        if candidate is None:
-            break
+    taken = 0
+    for candidate in candidates:
         inode = candidate.inode
+        if online_bytes(inode) > size():
+            yield {inode.ino: candidate}
+            continue
         batch[inode.ino] = candidate
-        wanted -= inode.online_blocks * BLOCK_SIZE or inode.size  # a preallocated file has no online blocks
-    return batch
+        taken += online_bytes(inode)
+        if taken >= size() or len(batch) >= files_max:
+            yield batch
+            batch, taken = {}, 0
+    if batch:
+        yield batch
+
+
+def enough(candidates: Iterable[Candidate], wanted: int) -> Iterator[Candidate]:
+    """Yield the first candidates that together free `wanted` bytes, without looking at the next."""
+    if wanted > 0:
+        for candidate in candidates:
+            yield candidate
+            wanted -= online_bytes(candidate.inode)
+            if wanted <= 0:
+                return

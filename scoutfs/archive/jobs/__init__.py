@@ -4,7 +4,9 @@ The modules:
 
     copier, releaser, recall   copying a file, releasing it, and bringing it back
     queues, space              the work queues in order, and the choice of files to copy and release
-    waiters                    programs that wait for a recall or for free space
+    queue_releaser, holds      the one releaser of the cluster, and the unfinished files that it has set aside
+    pipeline                   its batches in flight
+    waiters                    programs that wait for a recall
     recall_meter               who has recalled how much
     lanes                      separate queues for large files
     collector, expiry          deletion of unreferenced packs, and the decisions behind it

@@ -35,6 +35,11 @@ PACK_SIZE = 256 << 20
 """Size in bytes at which a pack is closed.  A larger file gets a pack of its own."""
 FILES_MAX = 5000
 """Maximum number of files in a pack."""
+FEW_DIRECTORIES = 8
+"""Number of directory rows that share an object of the catalog with a pack's files.
+
+Users control their number and size, so more of them are written first, in turns, to keep the lock for the files short.
+"""
 PIECES_PER_CHECK = 64
 """Number of pieces to upload between checks that the file is still unchanged."""
 
@@ -54,13 +59,12 @@ def copy(
     progress: Progress = no_progress,
     *,
     purpose: CopyPurpose = CopyPurpose.MISSING,
-    is_urgent: bool = False,
+    claim: Callable[[int], bool] = lambda ino: True,
 ) -> Iterator[list[Outcome]]:
     """Copy the files that need a copy, and yield a list of outcomes after each pack.  Raises TargetError.
 
-    is_urgent: the caller holds a lock that programs are waiting for, so do not wait for the end of a long outage
+    claim: called just before each file is read; returns False to leave it out
     """
-    patience = 0.0 if is_urgent else retries.UPLOAD_PATIENCE
 
     def write_pack(inos: list[int]) -> list[Outcome]:
         with volume.locked(RECORDS):
@@ -68,11 +72,11 @@ def copy(
             target = volume.target
         with SpooledTemporaryFile(PIECE_SIZE) as lists:
             pack = _Pack(volume, lists, progress, purpose)
-            with volume.uploading(pack.name), suppress(_Abandoned), closing(pack.stream(inos)) as stream:
-                _upload(target, pack.name, stream, patience)
+            with volume.uploading(pack.name), suppress(_Abandoned), closing(pack.stream(inos, claim)) as stream:
+                _upload(target, pack.name, stream)
                 if purpose is CopyPurpose.REPACK:
                     pack.read_back()
-                target.persist(partial(pack.record, tenure), patience)
+                target.persist(partial(pack.record, tenure), retries.UPLOAD_PATIENCE)
         volume.sync()
         return list(pack.outcomes.items())
 
@@ -113,10 +117,12 @@ class _Pack:
         self._row_bytes = 0
         """Total size of the files' names and xattrs.  It is limited because their rows are written under a lock."""
 
-    def stream(self, inos: list[int]) -> Generator[bytes]:
+    def stream(self, inos: list[int], claim: Callable[[int], bool]) -> Generator[bytes]:
         """Yield the bytes of the pack, popping files off `inos` until it is full.  An empty pack yields nothing."""
         while inos and self._size < PACK_SIZE and self._row_bytes < rows.BODY_MAX:
             ino = inos.pop()
+            if not claim(ino):
+                continue
             file = None
             try:
                 file = self._volume.describe(ino, lasting=True)
@@ -160,9 +166,11 @@ class _Pack:
             return
         volume = self._volume
         self._directories = InodeSet()  # an earlier attempt may have failed before it wrote their rows
-        # Users control the number and size of the directory rows.  Write most of them now, to keep the lock below
-        # short.
-        catalog.append_in_turns(volume, self._uncataloged(self._parents))
+        directories = self._uncataloged(self._parents)
+        if len(directories) > FEW_DIRECTORIES:
+            catalog.append_in_turns(volume, directories)
+        else:
+            self._directories = InodeSet()
         with volume.locked(RECORDS):
             catalog.check_tenure(volume, tenure)
             accepted: list[tuple[Description, CopyRecord]] = []
@@ -306,7 +314,7 @@ class _Pack:
         yield packs.padding(size) + packs.END
 
 
-def _upload(target: Target, pack: str, stream: Iterator[bytes], patience: float) -> None:
+def _upload(target: Target, pack: str, stream: Iterator[bytes]) -> None:
     """Upload a pack, split into objects of `OBJECT_SIZE`.  The target verifies each write.  Raises TargetError."""
     chunks = filter(None, stream)
     chunk = next(chunks, b"")
@@ -326,4 +334,4 @@ def _upload(target: Target, pack: str, stream: Iterator[bytes], patience: float)
         if not chunk:
             return
         with suppress(ObjectExists):  # a retried request finds the object from its first attempt
-            target.put(packs.object_name(pack, number), one_object(), patience)
+            target.put(packs.object_name(pack, number), one_object(), retries.UPLOAD_PATIENCE)

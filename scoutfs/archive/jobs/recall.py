@@ -4,18 +4,16 @@ import errno
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import closing, contextmanager
 from functools import partial
 
 from scoutfs.api import BlockedCall, Description, Inode, ScoutfsError
 from scoutfs.archive.catalog import catalog
 from scoutfs.archive.files import marks
 from scoutfs.archive.files.contents import NO_COPY, BadCopy, FileChanged, PackReader, StoredCopy
-from scoutfs.archive.files.lock_files import SPACE
 from scoutfs.archive.files.ranges import RecallRange
 from scoutfs.archive.files.scanner import FileMarker
 from scoutfs.archive.files.volume import ArchivedVolume
-from scoutfs.archive.jobs import space
 from scoutfs.archive.jobs.copier import Outcome, Progress, no_progress
 from scoutfs.archive.jobs.releaser import SORTED_MAX, in_pack_order, outcome_of, release
 from scoutfs.archive.targets import packs
@@ -91,7 +89,7 @@ def recall_range(
             raise
         if _next_offline(volume, file.inode, call.offset) != call.offset:
             return None  # only the read-ahead did not fit
-        if file.inode.online_blocks * BLOCK_SIZE < space.ROOM_MIN:
+        if file.inode.online_blocks * BLOCK_SIZE < PIECE_SIZE:
             raise
     # Nothing else can be released, but a reader does not need the other parts of its own file.
     list(release(volume, [call.ino]))
@@ -224,23 +222,16 @@ def _punch_holes(volume: ArchivedVolume, inode: Inode, copy: StoredCopy, first: 
 
 
 def _stage(volume: ArchivedVolume, inode: Inode, pieces: Iterable[_Piece], progress: Progress) -> None:
-    """Stage pieces of a file, and free space whenever the volume is full."""
-    has_lock = False
-    with ExitStack() as stack:
-        for start, data, limit in pieces:
-            while not _try_stage(volume, inode, start, data, limit):
-                if not has_lock:
-                    stack.enter_context(volume.locked(SPACE))
-                    if space.make_room(volume, {inode.ino}, spares_recalls=True):
-                        stack.close()
-                        continue
-                    # The only space left is held by other recalls.  Keep the lock until this recall is done, or two
-                    # recalls would release each other's blocks forever.
-                    has_lock = True
-                if not space.make_room(volume, {inode.ino}):
-                    text = "it does not fit: the volume is full, and no other file can be released"
-                    raise ScoutfsError(text, errno.ENOSPC)
-            progress(packs.whole_blocks(len(data)))
+    """Stage pieces of a file.  On a full volume, each waits for its turn in the cluster's queue."""
+    for start, data, limit in pieces:
+        try:
+            volume.stage(inode.ino, start, data, inode.data_version, limit)
+        except ScoutfsError as error:
+            if error.errno != errno.ENOSPC:
+                raise
+            text = "it does not fit: the volume is full, and no other file can be released"
+            raise ScoutfsError(text, errno.ENOSPC) from error
+        progress(packs.whole_blocks(len(data)))
 
 
 def _verified(inode: Inode, copy: StoredCopy, piece: Segment, limit: int = 0) -> _Piece:
@@ -272,17 +263,6 @@ def _in_bursts(pieces: Iterator[_Piece]) -> Generator[_Piece]:
                 raise error
             if not burst:
                 return
-
-
-def _try_stage(volume: ArchivedVolume, inode: Inode, offset: int, data: bytes, limit: int) -> bool:
-    """Stage a piece, or return False if the volume is full."""
-    try:
-        volume.stage(inode.ino, offset, data, inode.data_version, limit)
-    except ScoutfsError as error:
-        if error.errno != errno.ENOSPC:
-            raise
-        return False
-    return True
 
 
 def _next_offline(volume: ArchivedVolume, inode: Inode, offset: int) -> int | None:

@@ -1,33 +1,26 @@
-"""Selection of files to copy and release, both by the policy and for programs that are blocked on a full volume."""
+"""Selection of files to copy and release, both by the policy and for programs that are waiting for free space."""
 
-import logging
-import sys
-from collections.abc import Callable, Collection, Iterator
+import heapq
+from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
 from itertools import chain, takewhile
 
 from scoutfs.api import Inode
-from scoutfs.archive.files import decisions, recency
-from scoutfs.archive.files.contents import BadCopy, FileChanged
-from scoutfs.archive.files.decisions import CopyPurpose, IdleFileTracker
-from scoutfs.archive.files.marks import RECENT, WorkQueue
+from scoutfs.archive.files import decisions, marks
+from scoutfs.archive.files.decisions import IdleFileTracker, online_bytes
+from scoutfs.archive.files.marks import RECENT, SECOND, WorkQueue
 from scoutfs.archive.files.recency import Candidate, UseTier
-from scoutfs.archive.files.scanner import Scanner
 from scoutfs.archive.files.volume import ArchivedVolume
-from scoutfs.archive.jobs import copier, queues, releaser
-from scoutfs.archive.jobs.copier import Outcome, Progress, no_progress
-from scoutfs.archive.jobs.releaser import Spared, none_spared
+from scoutfs.archive.jobs import copier, queues
+from scoutfs.archive.jobs.pipeline import ReleasePipeline
 from scoutfs.archive.targets.packs import BLOCK_SIZE
-from scoutfs.archive.targets.targets import TargetError, UnreadableObject
 
-URGENT_PERCENT = 90
-"""Target usage in percent when freeing space for a blocked program.  Even recently changed files are then released."""
-ROOM_MIN = 4 << 20
-"""Free bytes needed before a blocked program can continue, allowing for free blocks that other nodes have reserved."""
 SCAN_PATIENCE = 20
 """Seconds after a recall for which the watermarks expect that the reader is a scan, and will close the file."""
-
-_log = logging.getLogger(__name__)
+VAIN_SHARE = 10
+"""Divisor: searches that find no file get at most this share of the time, because each reads all queued files."""
+ATTEMPTS = 3
+"""Number of times that a file is tried for waiting programs.  It may change, or another host may be copying it."""
 
 
 def resting(volume: ArchivedVolume, queue: WorkQueue, watch: IdleFileTracker) -> Iterator[Inode]:
@@ -39,155 +32,178 @@ def resting(volume: ArchivedVolume, queue: WorkQueue, watch: IdleFileTracker) ->
             yield file.inode
 
 
-def enforce_watermarks(volume: ArchivedVolume) -> None:
-    """Enforce the watermarks: if usage exceeds `release-above`, release files by last use down to `release-to`."""
-    if _excess(volume, volume.policy.release_above) > 0:
-        while _release_excess(volume):
-            pass
+class ReleaseChooser:
+    """The choice of the files that go into a pipeline.  Its methods raise the errors of the pipeline's batches.
 
-
-def _release_excess(volume: ArchivedVolume) -> bool:
-    """Release what is above `release-to` now.  Return True if another pass may be needed for what has been added."""
-    policy = volume.policy
-    rest = min(policy.copy_after, RECENT)
-    # A scan may be recalling more all the while.  That must not count against the working set, so measure only once.
-    space = volume.data_space()
-    wanted = decisions.excess(*space, policy.release_to)
-    volume.sync()
-    volume.refresh()
-    has_scan = False
-    still_read = 0
-
-    def idle() -> Iterator[Candidate]:
-        nonlocal has_scan, still_read
-        for it in _idle(volume, rest):
-            if it.tier is UseTier.ORDINARY:
-                has_scan |= it.is_on_probation
-                yield it
-            elif it.is_on_probation and volume.clock.now() - (it.time + RECENT) < SCAN_PATIENCE:
-                has_scan = True
-                still_read += it.inode.online_blocks * BLOCK_SIZE
-
-    def of_tier(tier: UseTier) -> Iterator[Candidate]:
-        return (it for it in queues.by_last_use(volume, rest) if it.tier is tier)
-
-    freed = _release_down_to(volume, policy.release_to, idle())
-    needed = decisions.excess(*space, policy.release_above) - still_read
-    if has_scan and freed >= needed:
-        return False
-    closed = chain(of_tier(UseTier.ORDINARY), of_tier(UseTier.REPEATED))
-    freed += _release_down_to(volume, policy.release_to, closed, limit=wanted - still_read - freed)
-    # An open file would be recalled at once, so it even waits for the files that are not ready to be released yet.
-    if not freed and needed > 0 and not _has_other_files(volume):
-        _release_down_to(volume, policy.release_above, of_tier(UseTier.OPEN), limit=needed, even_if_used=True)
-    return freed > 0
-
-
-def make_room(volume: ArchivedVolume, kept: Collection[int], *, spares_recalls: bool = False) -> bool:
-    """Free space by releasing files other than `kept`.  Return False if that is impossible.  The caller holds `SPACE`.
-
-    spares_recalls: do not release files that may be in the middle of a recall
-
-    Raises TargetError if the target is unavailable, in which case the caller can retry later.
+    is_blocked: returns True while a program is waiting for free space
     """
-    refusal = ""
 
-    def copied(is_wanted: Callable[[UseTier], bool]) -> Iterator[Candidate]:
-        return (it for it in queues.by_last_use(volume) if is_wanted(it.tier))
+    def __init__(
+        self, volume: ArchivedVolume, pipeline: ReleasePipeline, is_blocked: Callable[[], bool] = lambda: False
+    ) -> None:
+        self._volume = volume
+        self._pipeline = pipeline
+        self._is_blocked = is_blocked
+        self._ordinary_after = float("-inf")
 
-    def after_scan(last: UseTier) -> Iterator[Candidate]:
-        Scanner(volume).run()
-        yield from (it for it in _uncopied(volume) if it.tier <= last)
+    def enforce_watermarks(self) -> bool:
+        """If usage exceeds `release-above`, release files down to `release-to`.  Return True if any was chosen."""
+        has_chosen = False
+        if decisions.excess(*self._volume.data_space(), self._volume.policy.release_above) > 0:
+            while self._release_excess():
+                has_chosen = True
+        return has_chosen
 
-    # An attempt can fail because files change or another host is copying them, so try several times.
-    for _ in range(3):
-        volume.sync()
-        freed = 0
-        # In each tier, files that have a copy go before those that need one first.
-        for candidates, even_if_used in (
-            ((it for it in _idle(volume) if it.tier is UseTier.ORDINARY), False),
-            (copied(lambda tier: tier is UseTier.ORDINARY), False),
-            (after_scan(UseTier.ORDINARY), False),
-            (copied(lambda tier: tier is UseTier.REPEATED), False),
-            (after_scan(UseTier.REPEATED), False),
-            (copied(lambda tier: tier <= UseTier.OPEN), True),
-            (after_scan(UseTier.OPEN), True),
-            (copied(lambda tier: tier <= UseTier.OPEN or not spares_recalls), True),
-        ):
-            others = (it for it in candidates if it.inode.ino not in kept)
-            try:
-                freed += _release_down_to(volume, URGENT_PERCENT, others, copies=True, even_if_used=even_if_used)
-            except TargetError as error:
-                if not error.refuses_writes:
-                    raise
-                refusal = str(error)
-            if freed >= ROOM_MIN:
-                return True
-        if freed or volume.data_space()[0] >= ROOM_MIN:
+    def make_room(self, wanted: int, kept: Collection[int], *, is_thorough: bool = False) -> bool:
+        """Release closed files other than `kept` for waiting programs.  Return False if none is left or on its way.
+
+        is_thorough: search even where a recent search has found nothing
+        """
+        pipeline = self._pipeline
+        volume = self._volume
+        wanted = max(wanted, pipeline.batch_size(volume.data_space()[1])) - pipeline.pending(is_soon=True)
+        if wanted <= 0:
             return True
-    if refusal:
-        _log.error("%s: files cannot be copied to make room: %s", volume.name, refusal)
-    return False
+        volume.sync()
+        volume.refresh()
+        idle = (it for it in _idle(volume) if it.tier is UseTier.ORDINARY)
+        closed = self._usable(chain(idle, self._closed(0, is_thorough=is_thorough)), ATTEMPTS)
+        others = (it for it in closed if it.inode.ino not in kept)
+        # Another job's pack can take long, so a small file is worth a second upload.
+        return bool(self._submit(others, wanted, is_urgent=True)) or pipeline.is_busy or pipeline.is_copying()
+
+    def release_open(self, wanted: int, kept: Collection[int]) -> bool:
+        """Release open files other than `kept` that have a copy, unless a whole-file recall is filling them."""
+        volume = self._volume
+        readable = (it for it in queues.by_last_use(volume) if it.tier <= UseTier.OPEN or self._has_ranges(it))
+        others = (it for it in self._usable(readable, ATTEMPTS) if it.inode.ino not in kept)
+        return bool(self._submit(others, wanted, is_urgent=True, even_if_used=True))
+
+    def victims(self, wanted: int, kept: int) -> list[Candidate]:
+        """Return the smallest files other than `kept` that are being written or recalled, enough to free `wanted`."""
+        left = self._usable(chain(queues.by_last_use(self._volume), self._uncopied()), ATTEMPTS)
+        others = (it for it in left if it.inode.ino != kept)
+        return list(decisions.enough(sorted(others, key=lambda it: online_bytes(it.inode)), wanted))
+
+    def release_victims(self, victims: list[Candidate]) -> None:
+        """Release the result of `victims`."""
+        self._submit(victims, sum(online_bytes(it.inode) for it in victims), is_urgent=True, even_if_used=True)
+
+    def _release_excess(self) -> bool:
+        """Release what is above `release-to` now.  Return True if another pass may be needed for what is added."""
+        volume = self._volume
+        policy = volume.policy
+        rest = min(policy.copy_after, RECENT)
+        # A scan may be recalling all the while.  That must not count against the working set, so measure only once.
+        pending = self._pipeline.pending()
+        space = volume.data_space()
+        wanted = decisions.excess(*space, policy.release_to) - pending
+        if wanted <= 0:
+            return False
+        volume.sync()
+        volume.refresh()
+        has_scan = False
+        still_read = 0
+
+        def idle() -> Iterator[Candidate]:
+            nonlocal has_scan, still_read
+            for it in _idle(volume, rest):
+                if it.tier is UseTier.ORDINARY:
+                    has_scan |= it.is_on_probation
+                    yield it
+                elif it.is_on_probation and volume.clock.now() - (it.time + RECENT) < SCAN_PATIENCE:
+                    has_scan = True
+                    still_read += it.inode.online_blocks * BLOCK_SIZE
+
+        freed = self._submit(self._usable(idle()), wanted)
+        needed = decisions.excess(*space, policy.release_above) - pending - still_read
+        if has_scan and freed >= needed:
+            return False
+        freed += self._submit(self._usable(self._closed(rest)), wanted - still_read - freed)
+        # An open file would be recalled at once, so it even waits for the files that are not ready to be released yet.
+        if not freed and needed > 0 and not _has_other_files(volume):
+            opened = (it for it in queues.by_last_use(volume, rest) if it.tier is UseTier.OPEN)
+            self._submit(self._usable(opened), needed, even_if_used=True)
+        return freed > 0 and not self._is_stuck()
+
+    def _closed(self, rest: int, *, is_thorough: bool = False) -> Iterator[Candidate]:
+        """Yield the closed files with and without a copy, tier by tier, that are finished or have rested for `rest`."""
+        volume = self._volume
+
+        def of_tier(tier: UseTier) -> Iterator[Candidate]:
+            now = volume.clock.now()
+            copied = (it for it in queues.by_last_use(volume) if it.tier is tier and _is_due(it, now, rest))
+            new = (it for it in self._uncopied() if it.tier is tier and decisions.is_finished(it.inode, now, rest))
+            return heapq.merge(copied, new, key=lambda it: it.time)
+
+        # During an ingest the first tier is empty, and only a walk of both queues to their ends shows that.
+        begun = volume.clock.uptime()
+        if is_thorough or begun >= self._ordinary_after:
+            ordinary = of_tier(UseTier.ORDINARY)
+            if first := next(ordinary, None):
+                yield from chain([first], ordinary)
+            else:
+                self._ordinary_after = begun + VAIN_SHARE * (volume.clock.uptime() - begun)
+        yield from of_tier(UseTier.REPEATED)
+
+    def _uncopied(self) -> Iterator[Candidate]:
+        return takewhile(lambda _: not self._pipeline.refusal, _uncopied(self._volume))
+
+    def _usable(self, candidates: Iterable[Candidate], attempts: int = 1) -> Iterator[Candidate]:
+        """Yield each candidate once, unless it is in flight or has failed `attempts` times."""
+        pipeline = self._pipeline
+        seen = set[int]()
+        for it in candidates:
+            ino = it.inode.ino
+            if ino not in seen and not pipeline.is_in_flight(ino) and pipeline.failures[ino] < attempts:
+                seen.add(ino)
+                yield it
+
+    def _submit(
+        self, candidates: Iterable[Candidate], wanted: int, *, is_urgent: bool = False, even_if_used: bool = False
+    ) -> int:
+        """Start batches for `wanted` bytes, each once the pipeline has a slot.  Return the bytes that they should free.
+
+        is_urgent: programs are waiting, so pass over the large files that would have to wait themselves
+        """
+        pipeline = self._pipeline
+        size = partial(pipeline.batch_size, self._volume.data_space()[1])
+
+        def is_free(it: Candidate) -> bool:
+            if is_urgent and online_bytes(it.inode) <= size():
+                return True
+            return not pipeline.is_copying(it.inode.ino) and (not is_urgent or pipeline.has_slot(is_large=True))
+
+        submitted = 0
+        chosen = decisions.enough(filter(is_free, candidates), wanted)
+        for batch in decisions.release_batches(chosen, size, copier.FILES_MAX):
+            is_large = any(online_bytes(it.inode) > 2 * size() for it in batch.values())
+            with pipeline.changed:
+                while not pipeline.has_slot(is_large=is_large):
+                    if self._is_stuck():
+                        return submitted
+                    pipeline.changed.wait()
+            pipeline.check()
+            submitted += pipeline.submit(batch, is_large=is_large, even_if_used=even_if_used)
+        pipeline.check()
+        return submitted
+
+    def _is_stuck(self) -> bool:
+        """Return True if programs are waiting, and no batch will end soon although a small one could start."""
+        pipeline = self._pipeline
+        return self._is_blocked() and not pipeline.pending(is_soon=True) and pipeline.has_slot(is_large=False)
+
+    def _has_ranges(self, candidate: Candidate) -> bool:
+        file = self._volume.describe(candidate.inode.ino, committed=True)
+        return file is not None and marks.FETCHED in file.xattrs
 
 
-def copy_and_release(
-    volume: ArchivedVolume,
-    inos: list[int],
-    progress: Progress = no_progress,
-    spared: Spared = none_spared,
-    *,
-    is_urgent: bool = False,
-) -> list[Outcome]:
-    """Release files, first making a new copy of any file whose copy is missing, bad or currently unreadable.
-
-    is_urgent: see `copier.copy`
-    """
-    outcomes = dict(releaser.release(volume, inos, progress, spared))
-    missing = [ino for ino, error in outcomes.items() if isinstance(error, BadCopy | FileChanged)]
-    unreadable = [ino for ino, error in outcomes.items() if isinstance(error, UnreadableObject)]
-    for again, purpose in (missing, CopyPurpose.MISSING), (unreadable, CopyPurpose.SPARE):
-        for copied in copier.copy(volume, again, purpose=purpose, is_urgent=is_urgent):
-            outcomes.update(copied)
-            outcomes.update(releaser.release(volume, (ino for ino, error in copied if not error), progress, spared))
-    return list(outcomes.items())
-
-
-def _release_down_to(
-    volume: ArchivedVolume,
-    percent: int,
-    candidates: Iterator[Candidate],
-    *,
-    limit: int = sys.maxsize,
-    copies: bool = False,
-    even_if_used: bool = False,
-) -> int:
-    """Release files until usage falls to `percent` or `limit` bytes are freed, and return the number of bytes freed.
-
-    copies: first archive any file that has no usable copy
-    even_if_used: also release files that have been opened since they were ranked
-    """
-    release = partial(copy_and_release, is_urgent=True) if copies else releaser.release
-    freed = 0
-
-    def count_freed(size: int) -> None:
-        nonlocal freed
-        freed += size
-
-    while True:
-        wanted = min(_excess(volume, percent), limit - freed, copier.PACK_SIZE)
-        batch = decisions.release_batch(candidates, wanted, copier.FILES_MAX)
-        if not batch:
-            return freed
-        spared = none_spared if even_if_used else partial(_used_since, volume, batch)
-        list(release(volume, list(batch.keys() - spared(list(batch))), count_freed, spared))
-
-
-def _used_since(volume: ArchivedVolume, ranked: dict[int, Candidate], inos: list[int]) -> set[int]:
-    return {ino for ino, use in volume.uses(inos).items() if recency.is_used_since(ranked[ino], use)}
-
-
-def _excess(volume: ArchivedVolume, percent: int) -> int:
-    return decisions.excess(*volume.data_space(), percent)
+def _is_due(copied: Candidate, now: float, rest: int) -> bool:
+    """Return True if a file with a copy has rested, or is waiting only because it was written a short while ago."""
+    if decisions.has_waited(copied.resting_since, now, rest):
+        return True
+    inode = copied.inode
+    return not decisions.has_waited(inode.mtime / SECOND, now, rest) and decisions.is_finished(inode, now, rest)
 
 
 def _idle(volume: ArchivedVolume, seconds: int = 0) -> Iterator[Candidate]:

@@ -45,6 +45,8 @@ NAMED_MAX = 5
 CONFLICTS_NAMED_MAX = 100
 RECALLING = "recalling"
 """Name of the only job that every host runs."""
+WAITING = "waiting"
+"""Name under which the releaser reports a long wait for free space."""
 START = "run systemctl enable --now scoutfs-archive"
 RESTORE_INCOMPLETE = "the restore of this volume is incomplete: run it again"
 STOPPED = "the archiver's jobs and the quota totals have stopped"
@@ -125,6 +127,8 @@ class ArchiveStatus(NamedTuple):
         for (host, text), name in failing.items():
             if text in (READS_ONLY, RESTORE_INCOMPLETE):
                 yield f"no files are copied, because {text}"
+            elif name == WAITING:
+                yield text
             else:
                 yield f"{name} is failing on {host}: {text}" if host else f"{name} is failing: {text}"
         yield from {f"programs are waiting for {waiter['for']}" for waiter in self.waiters if waiter["is_fault"]}

@@ -1,4 +1,4 @@
-"""Handling of programs blocked on a mount: recalls, shared fairly between users, and freeing space for writers."""
+"""Handling of programs blocked on a mount: recalls, shared fairly between users."""
 
 import errno
 import logging
@@ -10,10 +10,8 @@ from typing import Any, NamedTuple, NoReturn
 
 from scoutfs.api import BlockedCall, ScoutfsError
 from scoutfs.archive.files.contents import PackReader
-from scoutfs.archive.files.lock_files import SPACE
 from scoutfs.archive.files.ranges import NEAR
 from scoutfs.archive.files.volume import ArchivedVolume
-from scoutfs.archive.jobs import space
 from scoutfs.archive.jobs.copier import Progress
 from scoutfs.archive.jobs.recall import recall, recall_range
 from scoutfs.archive.jobs.recall_meter import RecallMeter
@@ -53,7 +51,7 @@ class _Delay(NamedTuple):
 class WaiterService:
     """Service for the programs that are blocked on one mount.
 
-    One thread calls `listen` in a loop, while others run `recall_files` and `make_room`.
+    One thread calls `listen` in a loop, while others run `recall_files`.
     """
 
     def __init__(self, volume: ArchivedVolume, meter: RecallMeter) -> None:
@@ -66,10 +64,10 @@ class WaiterService:
         """Length of each reader's sequential run, by inode number and the offset (in `NEAR`) at which it continues."""
         self._writers: dict[int, BlockedCall] = {}
         """Calls waiting for free space, by inode number."""
-        self._running: dict[int, int] = {}
-        """{inode number: uid} for the recalls in progress."""
+        self._running: dict[int, BlockedCall] = {}
+        """The calls whose recalls are in progress, by inode number."""
         self._delays: dict[int, _Delay] = {}
-        """Backoffs by inode number.  The key 0 stands for all writers."""
+        """Backoffs by inode number."""
         self._reader = PackReader(volume, SharedWindows())
         self._busy_at = time.monotonic()
 
@@ -84,9 +82,7 @@ class WaiterService:
                 readers.setdefault(call.ino, []).append(call)
             self._readers = readers
             self._writers = {call.ino: call for call in calls if call.needs_space}
-            self._delays = {
-                ino: it for ino, it in self._delays.items() if (ino in self._readers if ino else self._writers)
-            }
+            self._delays = {ino: it for ino, it in self._delays.items() if ino in self._readers}
             if self._readers or self._running:
                 self._busy_at = time.monotonic()
             elif time.monotonic() - self._busy_at > CACHE_IDLE:
@@ -95,10 +91,14 @@ class WaiterService:
                 self._runs.clear()
             self._changed.notify_all()
 
+    def writers(self) -> list[int]:
+        """Return the files for which calls on this mount are waiting for free space."""
+        return list(self._writers)
+
     def waiting(self) -> list[dict[str, Any]]:
         """Return a description of each blocked call and what it is waiting for, for the status command."""
         with self._changed:
-            found = [(call, self._delays.get(0, _Delay("free space"))) for call in self._writers.values()]
+            found = [(call, _Delay("free space")) for call in self._writers.values()]
             for ino, (call, *_) in self._readers.items():
                 undelayed = _Delay("its recall" if ino in self._running else "its turn")
                 found.append((call, self._delays.get(ino, undelayed)))
@@ -110,43 +110,24 @@ class WaiterService:
             with self._changed:
                 while (call := self._next()) is None:
                     self._changed.wait()
-                self._running[call.ino] = call.uid
+                self._running[call.ino] = call
             self._recall(call)
             with self._changed:
                 del self._running[call.ino]
 
-    def make_room(self) -> NoReturn:
-        """Free space whenever writers are blocked.  If that is impossible, writes to the largest file get ENOSPC."""
-        while True:
-            with self._changed:
-                self._changed.wait_for(lambda: self._writers and self._is_due(0))
-            try:
-                with self._volume.locked(SPACE):
-                    inos = list(self._writers)
-                    has_room = not inos or space.make_room(self._volume, inos)
-            except TargetError as error:
-                self._delay(0, error)
-                continue
-            except (ScoutfsError, OSError) as error:
-                _log.warning("%s: %s", self._volume.name, error)
-                inos = list(self._writers)
-                has_room = False
-            if not has_room:
-                _log.warning(
-                    "%s is full, and no file can be released: see scoutfs archive status DIR", self._volume.name
-                )
-                # Fail only the largest file.  Once it has been released, the others may fit.
-                sizes = {ino: file.inode.size if (file := self._volume.describe(ino)) else 0 for ino in inos}
-                for ino in sorted(inos, key=sizes.__getitem__)[-1:]:
-                    self._volume.fail_waiters(ino, errno.ENOSPC, for_space=True)
-            self._writers = {}
-
     def _next(self) -> BlockedCall | None:
         """Return the next call to serve, preferring the user with the fewest running recalls; None if none is due."""
-        shares = Counter(self._running.values())
+        running = self._running.values()
+        shares = Counter(call.uid for call in running)
+        whole = Counter(call.uid for call in running if not call.is_read_only)
+
+        def is_allowed(call: BlockedCall) -> bool:
+            # A whole file can take long, or be held, so one recall is always left for a range.
+            takes_last = whole.total() + 1 >= RECALLS_MAX or whole[call.uid] + 1 >= USER_RECALLS_MAX
+            return shares[call.uid] < USER_RECALLS_MAX and (call.is_read_only or not takes_last)
+
         due = (calls[0] for ino, calls in self._readers.items() if ino not in self._running and self._is_due(ino))
-        allowed = (call for call in due if shares[call.uid] < USER_RECALLS_MAX)
-        return min(allowed, key=lambda call: shares[call.uid], default=None)
+        return min(filter(is_allowed, due), key=lambda call: shares[call.uid], default=None)
 
     def _is_due(self, ino: int) -> bool:
         return ino not in self._delays or time.monotonic() >= self._delays[ino].until

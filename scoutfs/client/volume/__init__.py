@@ -24,6 +24,7 @@ The modules:
     block_runs, recent_blocks   maps of data blocks, and copies of those written recently
     data_space, trim            allocation of data blocks, and discards of free ones
     windows                     free blocks that are set aside for growing files
+    space_requests              the node's part in the cluster's queue for free blocks
     open_versions               data versions whose blocks may be overwritten in place
 
     transactions, transaction   when to commit, and what one commit writes

@@ -7,7 +7,7 @@ from scoutfs.client.volume.windows import Windows
 from scoutfs.files.data.extent_map import Piece
 from scoutfs.files.errors import NoDataSpace
 from scoutfs.files.inode import BLOCK_SIZE
-from scoutfs.files.store import CommitNeeded
+from scoutfs.files.store import CommitNeeded, GrantNeeded
 from scoutfs.format.checksum import Buffer
 from scoutfs.format.extent import Extent
 from scoutfs.metadata.allocator import DATA_COMMIT_LOW
@@ -33,6 +33,7 @@ class DataAllocator:
     """
 
     may_block = True
+    allowance: int | None = None
 
     def __init__(
         self, data: DirtyData, total_blocks: int, avail: FreeExtents, freed: FreeExtents, windows: Windows
@@ -112,8 +113,11 @@ class DataAllocator:
     def allocate(self, count: int) -> tuple[int, int]:
         """Allocate up to `count` consecutive blocks, and return (first block number, number of blocks).
 
-        Raises CommitNeeded if the next transaction may have free blocks, and NoDataSpace if it will not.
+        Raises CommitNeeded if the next transaction may have free blocks, NoDataSpace if it will not, and GrantNeeded.
         """
+        return self._allocate(self._allowed(count), count)
+
+    def _allocate(self, count: int, wanted: int) -> tuple[int, int]:
         for window in self._windows.remove_unwanted():
             self._cache(*window)
         found = self._take(count) if count >= CACHED_BLOCKS else None
@@ -125,7 +129,7 @@ class DataAllocator:
             if not self._cached:
                 # Pending frees are worth a commit, because the next transaction can allocate those blocks.
                 if self._avail.flags & LOW and not self._pending_frees:
-                    raise NoDataSpace("no free data block is left")
+                    raise NoDataSpace("no free data block is left", wanted)
                 self.wants_commit = True
                 raise CommitNeeded
             start, length = self._cached.pop()
@@ -137,9 +141,10 @@ class DataAllocator:
 
     def allocate_for(self, ino: int, count: int, ahead: int) -> tuple[int, int]:
         """Allocate like `allocate`, from the window of a file.  If it has none, it gets one of up to `ahead` blocks."""
+        count = self._allowed(count)
         if ino in self._windows.earlier:
             self._hold_again(ino)
-        start, length = self._windows.remove(ino) or self.allocate(max(count, ahead))
+        start, length = self._windows.remove(ino) or self._allocate(max(count, ahead), count)
         if count < length:
             self._windows.hold(ino, Extent(start + count, length - count))
         self.wants_commit = self._has_reserve and self.available < DATA_COMMIT_LOW
@@ -161,6 +166,11 @@ class DataAllocator:
     def _take_window(self) -> Extent | None:
         """Take the least recently used window away from its file; return None if no window is held."""
         return self._windows.remove(next(iter(self._windows.held))) if self._windows.held else None
+
+    def _allowed(self, count: int) -> int:
+        if self.allowance == 0:
+            raise GrantNeeded(count)
+        return min(count, self.allowance or count)
 
     def _take(self, count: int) -> Extent | None:
         """Take up to `count` consecutive blocks out of the `avail` tree; return None if it is empty.

@@ -36,6 +36,8 @@ POOLS_MAX = 16_384
 """Maximum number of lock groups whose tree is remembered.  The same limit applies to the allowances of users."""
 EMPTY_MAX = 1024
 """Maximum number of empty trees that are kept for reuse."""
+GROUP_SHARE = 1 / 16
+"""Share of a full volume after which a node begins new lock groups for its files."""
 
 
 @dataclass(slots=True)
@@ -89,6 +91,7 @@ class InoPools:
         self._now = now
         self._allocating = trio.Lock()
         self._batch = BATCH
+        self._written = 0.0
         self._spare = range(0)
         """Inode numbers in lock groups that are not assigned to a pool yet."""
         self.reset(LOCK_GROUP)
@@ -149,6 +152,17 @@ class InoPools:
             tree.inodes -= 1
             if not tree.inodes:
                 self._empty.append(tree)
+
+    def wrote(self, share: float) -> None:
+        """Record that programs have got a share of the volume's data blocks, while the archiver has to free them.
+
+        It works on the oldest files.  Each of its steps would take the lock from a writer that is still in their group.
+        """
+        self._written += share
+        if self._written >= GROUP_SHARE:
+            self._written = 0.0
+            for tree in self._common, *self._trees.values():
+                tree.pools.clear()
 
     def _tree_of(self, dir_ino: int, uid: int) -> _Tree:
         """Return the tree of a directory.  One in an unknown lock group begins a tree."""

@@ -35,6 +35,7 @@ from scoutfs.client.volume.open_versions import OpenVersions
 from scoutfs.client.volume.quotas import NodeQuotas, RecountNeeded, TotalsNeeded
 from scoutfs.client.volume.recounts import Recounts
 from scoutfs.client.volume.roots import RootsRefresher
+from scoutfs.client.volume.space_requests import SpaceRequests
 from scoutfs.client.volume.sync_reports import SyncReports
 from scoutfs.client.volume.transactions import ServerLink, Transactions
 from scoutfs.client.volume.trim import Trim
@@ -179,6 +180,9 @@ class VolumeClient:
         self._versions = OpenVersions(self._cache, self.locks.write_seq, may_adopt)
         self.transactions = Transactions(
             volume, writer, self._cache, self._versions, self._mutex, server, log, client.counters
+        )
+        self.space = SpaceRequests(
+            client, self.transactions, lambda blocks: self.ino_pools.wrote(blocks / self.total_data_blocks)
         )
         self.dirty_data = self.transactions.data
         self.reads = self.transactions.reads
@@ -603,6 +607,8 @@ class VolumeClient:
             nursery.start_soon(self.intent_log.run)
             nursery.start_soon(self._sync_reports.run)
             nursery.start_soon(self.log_commits.run)
+            nursery.start_soon(self.space.run)
+            nursery.start_soon(self.space.return_freed)
             task_status.started()
             await trio.sleep_forever()  # a node whose farewell is delayed must still be able to release locks
 
@@ -659,6 +665,7 @@ class VolumeClient:
     def server_changed(self) -> None:
         """Handle a failover, after a new server has accepted this node."""
         self._locking.server_changed()
+        self.space.server_changed()
 
     def asked(self, request: PeerRequest) -> bytes | None:
         """Handle a request from the server; return the response, or None if it is sent later.  Raises FormatError."""
@@ -683,6 +690,9 @@ class VolumeClient:
             return None
         if request.command is Command.USES:
             return self.uses.answer(request.payload)
+        if request.command is Command.GRANT_SPACE:
+            self.space.told(request.payload)
+            return b""
         if request.command is Command.SYNC_LOG_TREES and not request.payload:
             self.transactions.want_commit()
             return b""

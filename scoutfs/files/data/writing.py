@@ -153,6 +153,8 @@ def preallocate(
         batch.when_applied(partial(took, range(block, block + got)))
         block += got
         allocated += 1
+        if batch.space.allowance is not None:
+            break  # its grant is used up
     size = min(block * BLOCK_SIZE, end)
     if not keep_size and size > inode.size:
         clear_past_eof(batch, inode)

@@ -119,7 +119,7 @@ class LockAndOmapService:
 
     def answered(self, rid: int, response: Response) -> None:
         """Handle a node's response, unless it has left.  On FormatError, the caller must close the connection."""
-        if response.command is Command.SYNC_LOG_TREES or self._session(rid) is None:
+        if response.command in (Command.SYNC_LOG_TREES, Command.GRANT_SPACE) or self._session(rid) is None:
             return
         if response.error:
             raise SessionError(f"{response.command.name} was answered with {response.error.name}")

@@ -20,7 +20,8 @@ from scoutfs.archive.files.lock_files import FOLDER
 from scoutfs.archive.files.marks import ArchiveState
 from scoutfs.archive.files.scanner import Ancestry
 from scoutfs.archive.files.volume import ArchivedVolume, no_archive, read_fsid
-from scoutfs.archive.jobs import audit, copier, recall, releaser, space
+from scoutfs.archive.jobs import audit, copier, pipeline, recall, releaser
+from scoutfs.archive.jobs.queue_releaser import standing_by
 from scoutfs.archive.jobs.recall_meter import RecallMeter
 from scoutfs.archive.jobs.reconcile import reconcile
 from scoutfs.archive.jobs.status import hold_text
@@ -167,11 +168,12 @@ def _work(
     if args.action == "copy":
         return chain.from_iterable(copier.copy(volume, inos, progress))
     if args.action == "release":
-        return space.copy_and_release(volume, inos, progress)
+        return pipeline.copy_and_release(volume, inos, progress)
     if args.action == "verify":
         return releaser.verify(volume, inos, progress)
     if args.action == "resolve":
-        return conflicts.resolve(volume, inos, args.take, named)
+        with standing_by(volume):
+            return list(conflicts.resolve(volume, inos, args.take, named))
     if args.action in ("pin", "skip"):
         administration.update_marks(volume, inos)
         if args.remove:
@@ -188,7 +190,8 @@ def _recall(volume: ArchivedVolume, inos: list[int], progress: copier.Progress) 
         progress(size)
 
     try:
-        yield from recall.recall_all(volume, inos, count)
+        with standing_by(volume):
+            yield from recall.recall_all(volume, inos, count)
     finally:
         meter.publish()
 

@@ -18,7 +18,7 @@ from scoutfs.files.data.writing import preallocate, write
 from scoutfs.files.quota_rules import parse_rule
 from scoutfs.format.payloads import LockMode
 from scoutfs.mount.readwrite import backed_pages
-from scoutfs.mount.readwrite.staging import StagingWaits
+from scoutfs.mount.readwrite.space_waits import SpaceWaits
 from tests.deadlines import until
 from tests.files.world import BLOCK, Space
 from tests.mount.kernel_world import Kernel
@@ -277,7 +277,7 @@ async def test_a_process_is_killed_only_if_it_spins_on_one_page(
     await file.operations.write(file.handle, 0, bytes(20 * BLOCK))
     if refuser == "archiver":
         reported = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        monkeypatch.setattr(StagingWaits, "_wait_for_space", mock.AsyncMock(side_effect=reported))
+        monkeypatch.setattr(SpaceWaits, "wait", mock.AsyncMock(side_effect=reported))
     # single pages of readahead, which may fail while the thread populates another mapping
     for page in range(50, 60):
         await refused(errno.ENOSPC, file.read(page))

@@ -26,13 +26,13 @@ def test_files_are_copied_at_rest_and_the_oldest_are_released(cluster: Cluster):
     for age, path in enumerate([small, *paths], 1):
         os.truncate(path, path.stat().st_size)  # frees preallocated blocks
         os.utime(path, (age, age))
-    site.init("release-above=35%", "release-to=22%")
+    site.init("release-to=22%")
     assert "systemctl enable" in site.status()["problems"][0]
     site.serve()
     wait_until(lambda: site.status()["files"]["new"] == 11 and not site.status()["problems"], "the count")
     assert (site.status()["bytes"]["new"], site.status()["oldest_path"]) == (40 * MIB + 1000, str(paths[0]))
     assert "scoutfs_archive_oldest_uncopied_seconds" in cluster.run("scoutfs", "metrics", str(site.root)).stdout
-    site.archive("set", site.root, "copy-after=1s", "release-above=90%")
+    site.archive("set", site.root, "copy-after=1s")
     wait_until(lambda: site.status()["files"]["copied"] == 11, "the copies", 60)
     site.archive("set", site.root, "release-above=35%")
     wait_until(lambda: site.status()["bytes"]["offline"] == 20 * MIB, "the release", 60)
@@ -140,7 +140,7 @@ def test_a_file_that_can_be_mapped_gets_no_page_while_it_is_partly_offline(clust
 
 
 def test_a_sparse_mapping_keeps_only_the_blocks_that_it_stores_to(cluster: Cluster):
-    cluster.constants["scoutfs.mount.readwrite.staging.ARCHIVER_GRACE"] = 0.5
+    cluster.constants["scoutfs.mount.readwrite.space_waits.GRACE"] = 0.5
     site = Site(cluster, size="48M").init()
     with (path := site.root / "sparse").open("w+b") as file:
         file.truncate(100 * MIB)
@@ -169,7 +169,7 @@ def test_only_the_largest_writer_fails_if_the_files_do_not_all_fit(cluster: Clus
 
 
 def test_writers_do_not_wait_forever_without_a_service(cluster: Cluster):
-    cluster.constants["scoutfs.mount.readwrite.staging.ARCHIVER_GRACE"] = 0.5
+    cluster.constants["scoutfs.mount.readwrite.space_waits.GRACE"] = 0.5
     site = Site(cluster, size="16M").init()
     assert "No space" in cluster.run("dd", "if=/dev/zero", f"of={site.root}/huge", "bs=1M", check=False).stderr
 

@@ -1,0 +1,141 @@
+"""A full volume with an archive, under the real service (docs/guarantees.md#archive)."""
+
+import errno
+import os
+from collections.abc import Callable
+
+import pytest
+
+from scoutfs.archive.jobs.queue_releaser import LONG_WAIT
+from scoutfs.format.net import EXTENSIONS, GreetingFlag
+from scoutfs.server import service as server
+from tests.mount.requests import Failed
+from tests.world.commands import ArchiveService, are_offline, init_archive, run_command, start_command
+from tests.world.ingest_search import CHUNK, MIB, IngestSearch, SlowTarget, contents, read_file
+from tests.world.machine import Machine
+from tests.world.system_calls import SystemCalls
+from tests.world.world import World, simulated
+
+VOLUME = 12 * MIB
+
+
+def start(world: World, count: int = 2, *, serves: bool = True) -> tuple[list[Machine], SlowTarget]:
+    target = SlowTarget(world)
+    hosts = world.start(1, count - 1, data_blocks=VOLUME // 4096)
+    init_archive(hosts[0])
+    if serves:
+        service = ArchiveService(hosts[0])
+        world.wait_until(lambda: service.leads, "the service")
+    return hosts, target
+
+
+def write(calls: SystemCalls, name: str, size: int, pause: Callable[[], None] = lambda: None) -> None:
+    data = contents(name, size)
+    with calls.opened(name, os.O_WRONLY | os.O_CREAT | os.O_APPEND) as file:
+        for offset in range(0, size, CHUNK):
+            calls.write(file, offset, data[offset : offset + CHUNK])
+            pause()
+
+
+def write_files(calls: SystemCalls, prefix: str, count: int) -> None:
+    for nr in range(count):
+        write(calls, f"{prefix}{nr}", MIB)
+
+
+@pytest.mark.parametrize("fault", ["no_fault", "fault_target_down", "fault_kill_service", "fault_power_off"])
+@simulated
+def test_a_wait_is_bounded_by_the_size_of_its_own_request(world: World, fault: str) -> None:
+    search = IngestSearch(world)
+    search.run(getattr(search, fault))
+    if fault == "no_fault":
+        assert search.target.uploaded < 1.1 * sum(search.written.values())
+
+
+@simulated
+def test_files_that_fit_only_two_at_a_time_are_all_finished_without_much_traffic(world: World) -> None:
+    hosts, target = start(world, 3)
+    size = 5 * MIB
+    names = {f"{host.nr}{letter}": host for host in hosts for letter in "ab"}
+    for job in [host.start(write, name, size, lambda: world.sleep(0.1)) for name, host in names.items()]:
+        job.result()
+    assert target.uploaded < 1.1 * size * len(names)
+    for name in names:
+        assert hosts[0].run(read_file, name, size) == contents(name, size)
+
+
+@simulated
+def test_a_file_that_is_being_written_goes_after_all_closed_ones(world: World) -> None:
+    (first, second), _ = start(world)
+    shell = second.shell()
+    file = shell.call("open", "growing", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+    shell.call("write", file, 0, bytes(CHUNK))
+    shell.call("syncfs")
+    first.run(write_files, "new", 20)
+    assert are_offline(first, "new0")
+    assert not are_offline(first, "growing")
+
+
+@simulated
+def test_the_space_of_a_deleted_file_reaches_a_waiter_at_once_and_a_long_wait_is_a_problem(
+    world: World,
+) -> None:
+    (first, second), target = start(world)
+    target.is_down = True
+    first.run(write, "old", 8 * MIB)
+    writer = second.start(write, "new", 6 * MIB)
+    world.sleep(LONG_WAIT + 3)
+    assert not writer.has_ended
+    world.take_new_lines()
+    assert start_command(second, "archive", "status", second.mount_point).result() == 1
+    assert any("programs have been waiting for free space" in line for line in world.take_new_lines())
+    first.run(SystemCalls.unlink, "old")
+    begun = world.now
+    writer.result()
+    assert world.now - begun < 1.0
+
+
+@simulated
+def test_an_append_stays_whole_while_blocks_are_rationed(world: World) -> None:
+    """Each record begins in a block that the file has, and needs more."""
+
+    def append(calls: SystemCalls, letter: bytes) -> None:
+        with calls.opened("log", os.O_WRONLY | os.O_APPEND) as file:
+            for _ in range(count):
+                calls.write(file, 0, letter * size)
+
+    count, size = 15, 10_000
+    hosts, _ = start(world)
+    hosts[0].run(SystemCalls.write_file, "log", b"")
+    run_command(hosts[0], "archive", "skip", hosts[0].mount_point / "log")
+    hosts[0].run(SystemCalls.write_file, "filler", b"")
+    run_command(hosts[0], "archive", "skip", hosts[0].mount_point / "filler")
+    hosts[0].run(write, "filler", 9 * MIB)
+    hosts[0].run(SystemCalls.syncfs)
+    world.wait_until(lambda: all(host.inside.client.conversation.space.is_rationed for host in hosts), "rations")
+    for job in [host.start(append, letter) for host, letter in zip(hosts, (b"a", b"b"))]:
+        job.result()
+    data = hosts[0].run(read_file, "log", 2 * count * size)
+    assert [len(set(data[at : at + size])) for at in range(0, len(data), size)] == [1] * 2 * count
+
+
+@simulated
+def test_a_command_recalls_into_a_full_volume_without_any_service(world: World) -> None:
+    (first, second), _ = start(world, serves=False)
+    first.run(write, "old", 6 * MIB)
+    run_command(first, "archive", "release", first.mount_point / "old")
+    first.run(write_files, "new", 10)
+    run_command(second, "archive", "recall", second.mount_point / "old")
+    assert first.run(read_file, "old", 6 * MIB) == contents("old", 6 * MIB)
+
+
+@pytest.mark.parametrize("has_queue", [True, False])
+@simulated
+def test_only_a_file_that_can_never_fit_is_refused(world: World, has_queue: bool) -> None:
+    if not has_queue:  # the leader runs version 0.4.0
+        server.EXTENSIONS = EXTENSIONS ^ GreetingFlag.SPACE
+    (host,), _ = start(world, 1)
+    host.run(write_files, "new", 16)
+    with pytest.raises(Failed) as refusal:
+        host.run(write, "huge", VOLUME)
+    assert refusal.value.errno == errno.ENOSPC
+    assert host.run(read_file, "new0", MIB) == contents("new0", MIB)
