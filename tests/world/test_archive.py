@@ -130,7 +130,7 @@ def test_commands_release_and_recall_without_the_service(world: World) -> None:
 def test_files_survive_a_failure_of_the_service_in_the_middle_of_its_work(world: World, step: str, fault: str) -> None:
     """After a freeze, the old service continues with what it had decided before the files were overwritten."""
     failing, other = world.start(2)
-    target = init_archive(failing, *EAGER)
+    target = init_archive(failing)
     files = write_files(other)
     last = other.run(SystemCalls.open, "file70000").inode.ino
 
@@ -144,6 +144,8 @@ def test_files_survive_a_failure_of_the_service_in_the_middle_of_its_work(world:
     }
     struck = strike(world, lambda: FAULTS[fault](failing), *steps[step])
     services = start_services(world, failing, other)
+    world.sleep(2.0)  # the second service is waiting for its turn
+    run_command(other, "archive", "set", other.mount_point, *EAGER)
     world.wait_until(lambda: struck, f"the {step}")
     for name in ("file4096", "file70000"):
         files[name] = random.randbytes(len(files[name]))
