@@ -55,10 +55,10 @@ nav:
       - glossary.md
       - CHANGELOG.md
   - Internals:
-      - design.md
-      - architecture.md
+      - internals/design.md
+      - internals/architecture.md
       - CONTRIBUTING.md
-      - benchmarks.md
+      - internals/benchmarks.md
       - Specification:
           - spec/README.md
           - spec/01-volume.md

@@ -15,13 +15,14 @@ _ID = struct.Struct("<Q")
 
 
 class FileUse(NamedTuple):
-    """Recent use of a regular file (docs/design.md#access-times).  Times are seconds since 1970, or 0 if unknown.
+    """Recent use of a regular file.  Times are seconds since 1970, or 0 if unknown.
 
     is_open: a program has the file open or mapped, in any mode
     began: start of the latest use
     ended: its last close, or its start if there was none yet
     previous: start of the use before it
     scanned: end of the latest scan of the volume, which is no use but has set the access times of files
+    See docs/internals/design.md#access-times.
     """
 
     is_open: bool = False

@@ -52,7 +52,7 @@ def test_each_large_package_has_a_map_that_names_exactly_its_modules(init: Path)
         assert sorted(name for column in columns for name in column.split(", ")) == sorted(modules | folders)
 
 
-@pytest.mark.parametrize("page", ["architecture.md", "glossary.md"])
+@pytest.mark.parametrize("page", ["internals/architecture.md", "glossary.md"])
 def test_the_maps_name_existing_source_files(page: str) -> None:
     """A name without a folder is in the folder of the name before it."""
     names = re.findall(r"`([\w/]+\.pyx?|\w+/[\w/]*)`", (DOCS / page).read_text())

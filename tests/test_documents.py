@@ -12,7 +12,7 @@ from tests.hosts.cluster import GuideSteps, UpgradeSteps, install_blocks
 
 ROOT = Path(__file__).parents[1]
 README = (ROOT / "README.md").read_text()
-BENCHMARKS = (ROOT / "docs/benchmarks.md").read_text()
+BENCHMARKS = (ROOT / "docs/internals/benchmarks.md").read_text()
 # The specification cites commits of the kernel module.
 DOCUMENTS = sorted({*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")} - {*ROOT.glob("docs/spec/*.md")})
 

@@ -118,7 +118,7 @@ def test_each_public_class_has_its_own_name() -> None:
 
 
 def test_only_public_names_of_trio_are_used_and_not_its_threads() -> None:
-    """Threads of trio bypass the pool that outlasts a shortage (docs/design.md#blocked-requests)."""
+    """Threads of trio bypass the pool that outlasts a shortage (docs/internals/design.md#blocked-requests)."""
     private = re.compile(r"\btrio(\.\w+)*(\.| import .*\b)_[a-z]")
     threads = re.compile(r"\b(to_thread\.|start_thread_soon|import to_thread|trio\.(Path|open_file|wrap_file)\b)")
     for path in _sources():

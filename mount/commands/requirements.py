@@ -1,6 +1,6 @@
 """A check that this installation is able to mount, which takes pyfuse3 and all compiled modules.
 
-The check runs before every mount, and during `make setup` and `make install` (docs/design.md#speed).
+The check runs before every mount, and during `make setup` and `make install` (docs/internals/design.md#speed).
 """
 
 import errno

@@ -1,7 +1,8 @@
-"""The dispatcher's handlers for `.scoutfs`, which pass its requests to pyfuse3 (docs/design.md#control-files).
+"""The dispatcher's handlers for `.scoutfs`, which pass its requests to pyfuse3.
 
 The replies return through the dispatcher, because pyfuse3 has no interrupts, no STATX, and no node IDs that differ
 from inode numbers.  Nor may it write to the kernel: see `scoutfs.mount.host.direct_replies`.
+See docs/internals/design.md#control-files.
 """
 
 import errno

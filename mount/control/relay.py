@@ -1,4 +1,4 @@
-"""A FUSE connection to pyfuse3 inside this process, over a pair of sockets (docs/design.md#control-files).
+"""A FUSE connection to pyfuse3 inside this process, over a pair of sockets (docs/internals/design.md#control-files).
 
 pyfuse3 runs in the node's event loop, and writes its replies with a blocking call.  If its socket were full, the node
 would stop forever.  So `collect` empties the socket before each reply, and no reply is longer than `REPLY_MAX`.

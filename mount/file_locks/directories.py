@@ -1,4 +1,4 @@
-"""Exclusion between nodes for flock(2) on directories (docs/design.md#locks-on-directories, spec 07 §8.5).
+"""Exclusion between nodes for flock(2) on directories (docs/internals/design.md#locks-on-directories, spec 07 §8.5).
 
 Linux grants these locks itself, but a program has to open the directory first.  The node answers that OPENDIR only when
 it has one of two things, and keeps one of them until the last close:

@@ -1,4 +1,4 @@
-"""Handlers of the FUSE requests for flock(2) and fcntl(2) locks (docs/design.md#file-locks).
+"""Handlers of the FUSE requests for flock(2) and fcntl(2) locks (docs/internals/design.md#file-locks).
 
 The kernel keeps no record of these locks, and sends no unlock when a file is closed.  FLUSH identifies the process that
 closes a descriptor, which releases its POSIX locks.  An owner that never appears in a FLUSH is an open file

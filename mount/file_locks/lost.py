@@ -1,4 +1,7 @@
-"""File locks that were lost in a fence, and the processes that still rely on them (docs/design.md#lost-file-locks)."""
+"""File locks that were lost in a fence, and the processes that still rely on them.
+
+See docs/internals/design.md#lost-file-locks.
+"""
 
 import os
 from collections import defaultdict

@@ -1,4 +1,4 @@
-"""Waiting for the RELEASE requests of files that have already been closed (docs/design.md#file-locks).
+"""Waiting for the RELEASE requests of files that have already been closed (docs/internals/design.md#file-locks).
 
 close(2) does not wait for RELEASE, and the kernel sends it only after the file's readahead and write-back have been
 answered.  So a lock that appears to be held may belong to a file that is already closed.

@@ -5,9 +5,10 @@ A handler receives the arguments that `_decode` returns, followed by the `Reques
 coroutine, which starts immediately in the task that reads requests.  Only if the coroutine suspends is the request
 registered as in flight, and another task takes over reading.  There is no checkpoint between a handler and its reply.
 
-A read that suspends only to wait for a fast device is *parked* instead, and needs no task (docs/design.md#speed).  The
-dispatcher polls for parked reads during a short *turn*, in which no other task runs.  A sync that waits for one durable
-write is parked in the same way.  When reads or direct writes pile up, they wait in the `Backlog` before they start.
+A read that suspends only to wait for a fast device is *parked* instead, and needs no task
+(docs/internals/design.md#speed).  The dispatcher polls for parked reads during a short *turn*, in which no other task
+runs.  A sync that waits for one durable write is parked in the same way.  When reads or direct writes pile up, they
+wait in the `Backlog` before they start.
 """
 
 cimport cython

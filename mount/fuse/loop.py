@@ -1,7 +1,8 @@
 """The loop that reads requests from the FUSE connection.
 
 One task reads at a time, and answers requests for as long as none of them has to wait.  When one does, that task stays
-with the request, and another takes over reading.  So most requests cost no task switch (docs/design.md#speed).
+with the request, and another takes over reading.  So most requests cost no task switch
+(docs/internals/design.md#speed).
 """
 
 import types

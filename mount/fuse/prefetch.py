@@ -1,7 +1,8 @@
 """Prefetching of file data for sequential readers.
 
 The kernel's readahead sends requests of at most 1 MiB, and each would have to wait for the device.  This module reads
-the data for upcoming requests in advance, so that they can be answered immediately.  See docs/design.md#speed.
+the data for upcoming requests in advance, so that they can be answered immediately.  See
+docs/internals/design.md#speed.
 """
 
 from collections import deque

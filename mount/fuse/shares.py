@@ -1,4 +1,4 @@
-"""Limits on the direct I/O that each user has in progress (docs/design.md#memory).  Pure.
+"""Limits on the direct I/O that each user has in progress (docs/internals/design.md#memory).  Pure.
 
 A request in progress costs a task, and competes with those of other users.  Beyond a user's share, requests are *held*.
 Each *stream*, the direct I/O of one thread on one file, may always have one request in progress.  So a file that is

@@ -1,7 +1,8 @@
-"""The data of unanswered WRITE requests: in memory up to a budget, and beyond it in a file (docs/design.md#memory).
+"""The data of unanswered WRITE requests: in memory up to a budget, and beyond it in a file.
 
 Reading a request from the kernel copies its data, and the node must keep reading: the request that ends a wait may be
 the last one in the queue.
+See docs/internals/design.md#memory.
 """
 
 import errno

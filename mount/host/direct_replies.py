@@ -1,4 +1,4 @@
-"""Replies to direct reads, which are written by a separate process for each user (docs/design.md#trust).
+"""Replies to direct reads, which are written by a separate process for each user (docs/internals/design.md#trust).
 
 Writing the reply to a direct read, even an error reply, locks the pages of the caller's buffer
 (`fuse_release_user_pages`).  If the buffer is a file mapping, the caller can keep those pages locked forever, and no

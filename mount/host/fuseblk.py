@@ -1,7 +1,7 @@
 """Mounting with the filesystem type fuseblk.
 
 Only for this type can a FUSE server learn of sync(2), and block umount(2) until it has replied.  The type requires a
-block device, so each mount gets a tiny loop device of its own (docs/design.md#mounting-and-unmounting).
+block device, so each mount gets a tiny loop device of its own (docs/internals/design.md#mounting-and-unmounting).
 """
 
 import contextlib

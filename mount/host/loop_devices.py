@@ -1,6 +1,7 @@
 """The tiny loop devices that fuseblk mounts require.  A loop device's number determines the `st_dev` of its mount.
 
-A volume gets the same number every time it is mounted, on every host (docs/design.md#mounting-and-unmounting).
+A volume gets the same number every time it is mounted, on every host
+(docs/internals/design.md#mounting-and-unmounting).
 """
 
 import contextlib

@@ -1,4 +1,7 @@
-"""Privileges of a node, and settings that help it survive a resource shortage (docs/design.md#blocked-requests)."""
+"""Privileges of a node, and settings that help it survive a resource shortage.
+
+See docs/internals/design.md#blocked-requests.
+"""
 
 import contextlib
 import os

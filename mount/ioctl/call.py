@@ -164,7 +164,7 @@ class Call:
     async def inode_with_version(self, ino: int) -> InodeItem:
         """Read an inode, and ensure that the data version it reports will never be reused for different contents.
 
-        See docs/design.md#data-versions.
+        See docs/internals/design.md#data-versions.
         """
         inode = await self.inode(ino)
         if inode.is_regular and self.mount.runner is not None:

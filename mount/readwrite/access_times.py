@@ -1,8 +1,9 @@
 # cython: annotation_typing=False, auto_pickle=False
-"""Tracking of the files that programs read, and the task that stores their atimes (docs/design.md#access-times).
+"""Tracking of the files that programs read, and the task that stores their atimes.
 
 Cached reads never reach the node, so it also goes by opens, and by files that stay open.  But the first read after a
 change has to be a real one, because it ends the state that mail programs show as new.
+See docs/internals/design.md#access-times.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Reporting of changes that a fence discarded, which every kind of sync performs (docs/design.md#lost-changes)."""
+"""Reporting of changes that a fence discarded, which every kind of sync performs.
+
+See docs/internals/design.md#lost-changes.
+"""
 
 import errno
 from functools import partial

@@ -1,4 +1,7 @@
-"""Record of the changes that fences discarded, and of the callers notified (docs/design.md#lost-changes).  Pure."""
+"""Record of the changes that fences discarded, and of the callers notified.  Pure.
+
+See docs/internals/design.md#lost-changes.
+"""
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field

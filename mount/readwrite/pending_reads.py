@@ -1,5 +1,5 @@
 # cython: annotation_typing=False, auto_pickle=False
-"""Reads whose times are not stored yet, and the rules for storing them (docs/design.md#access-times).  Pure.
+"""Reads whose times are not stored yet, and the rules for storing them (docs/internals/design.md#access-times).  Pure.
 
 The time of a read is in nanoseconds since 1970, like those of an inode.
 """

@@ -1,5 +1,5 @@
 # cython: annotation_typing=False, auto_pickle=False
-"""A node's memory of how its programs have used files (docs/design.md#access-times).  Pure.
+"""A node's memory of how its programs have used files (docs/internals/design.md#access-times).  Pure.
 
 A *use* is a series of opens for reading that overlap or follow each other closely.  Times are seconds since 1970.
 """

@@ -9,7 +9,7 @@ The kernel holds its own locks until a request is answered, and FUSE can neither
 
 A thread that blocks on one of these locks cannot be killed, may itself hold a directory's lock, and sends no request.
 So the node scans /proc for such threads, and makes the request that blocks them *give way*: it fails with EINTR.
-`blocking_waiters` selects that request, and docs/design.md#waiting-for-offline-data gives the reasons.
+`blocking_waiters` selects that request, and docs/internals/design.md#waiting-for-offline-data gives the reasons.
 """
 
 import errno

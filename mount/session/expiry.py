@@ -1,4 +1,4 @@
-"""Invalidation of the kernel's caches while a node has no lease (docs/design.md#leases).
+"""Invalidation of the kernel's caches while a node has no lease (docs/internals/design.md#leases).
 
 The node keeps its cluster locks.  If the lease is renewed, nothing was stale, so nothing has to wait for these
 notifications.

@@ -1,8 +1,9 @@
-"""A node's side of the FUSE connection, and how it passes to a successor after a fence (docs/design.md#rejoining).
+"""A node's side of the FUSE connection, and how it passes to a successor after a fence.
 
 A user can delay that indefinitely, by holding a lost file lock.  So a frontend can outlast its node's place in the
 cluster: while the successor already votes, the fenced node's frontend still answers the kernel.  It serves the files
 of `.scoutfs`, which show the successor, and fails all other requests with EIO.
+See docs/internals/design.md#rejoining.
 """
 
 import logging

@@ -2,7 +2,7 @@
 
 Once the node has read a request, its caller waits uninterruptibly.  The kernel sends just one FUSE_INTERRUPT, for the
 first signal of any kind.  From then on, the node polls /proc for a pending fatal signal
-(docs/design.md#blocked-requests).
+(docs/internals/design.md#blocked-requests).
 """
 
 import logging

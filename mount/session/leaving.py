@@ -107,7 +107,8 @@ class Leaving:
     async def limit_after_abort(self) -> None:
         """Force the end of a node whose connection was aborted, once no directory or command refers to it.
 
-        MNT_FORCE on any bind mount aborts the connection of all directories (docs/design.md#mounting-and-unmounting).
+        MNT_FORCE on any bind mount aborts the connection of all directories
+        (docs/internals/design.md#mounting-and-unmounting).
         """
         text = "the kernel has aborted the connection, as for a forced unmount of this directory or of a bind mount"
         self._log(logging.WARNING, f"{text}: writing all changes and leaving; mount the volume again to use it")

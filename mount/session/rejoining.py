@@ -1,4 +1,4 @@
-"""Steps by which a fenced node makes way for its successor (docs/design.md#rejoining).
+"""Steps by which a fenced node makes way for its successor (docs/internals/design.md#rejoining).
 
 `scoutfs.client.node_lifecycle` decides the order of the steps.  They end when the successor can join the cluster.
 File access follows as soon as `frontend` allows it.

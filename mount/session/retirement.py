@@ -1,4 +1,4 @@
-"""Retirement of the kernel's inodes of open files after a fence (docs/design.md#rejoining).
+"""Retirement of the kernel's inodes of open files after a fence (docs/internals/design.md#rejoining).
 
 If a lookup returns a different generation for a known FUSE node ID, Linux marks its inode as bad and removes it from
 the inode hash table.  Existing descriptors and mappings keep the bad inode, and fail from then on.  Later lookups and

@@ -15,7 +15,7 @@ that the block has at that moment.  Second, a copy is discarded only after a use
 `decisions` and `expiry` are pure: they decide what to copy, release, condemn and delete.  Marks are only hints, so each
 step checks the file again.  Copy records are authoritative, and change only under a lock (`lock_files`).  The `service`
 and the commands run the same steps.  This package accesses the volume only through `scoutfs.api`.
-See docs/design.md#archiving for the rationale, and docs/spec/08-archive.md for the formats.
+See docs/internals/design.md#archiving for the rationale, and docs/spec/08-archive.md for the formats.
 
 Each subfolder imports only those listed above it.  The modules:
 

@@ -1,7 +1,8 @@
-"""Lifecycle of a node: the steps by which it leaves, or is replaced after a fence (docs/design.md#rejoining).  Pure.
+"""Lifecycle of a node: the steps by which it leaves, or is replaced after a fence.  Pure.
 
 `Lifecycle.step` is the step that the node has to run now.  The I/O shell runs the step until it completes, `deadline`
 passes, or an event changes `step`.  After a completion or a timeout, the shell calls `step_ended`.
+See docs/internals/design.md#rejoining.
 
     SERVE --fenced--> STOP_WRITERS ... REGISTER ... AWAIT_COMMANDS --> REPLACED
       |                    |

@@ -1,6 +1,6 @@
 """The lease rules: how much time a server grants, and when it may reclaim a fenced node.  Pure.
 
-Hosts compare only durations, never clock readings.  The proof is in docs/design.md#leases.
+Hosts compare only durations, never clock readings.  The proof is in docs/internals/design.md#leases.
 """
 
 import math

@@ -1,4 +1,4 @@
-"""Scans of an inode's extents or attributes inside an operation, in steps (docs/design.md#long-requests).
+"""Scans of an inode's extents or attributes inside an operation, in steps (docs/internals/design.md#long-requests).
 
 An operation cannot wait, and a file can have millions of items.  So a scan saves its progress after each step and ends
 the attempt.  The node lets other requests run, and then repeats the operation, whose scan continues where it stopped.

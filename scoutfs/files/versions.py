@@ -1,4 +1,4 @@
-"""Open and closed data versions (docs/design.md#data-versions, spec 07 §2.7).
+"""Open and closed data versions (docs/internals/design.md#data-versions, spec 07 §2.7).
 
 A closed version identifies the exact contents of a file.  An open version does not: blocks may be overwritten in place
 without changing it.

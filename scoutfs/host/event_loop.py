@@ -1,6 +1,7 @@
-"""Turns of the event loop: how long they take, and how long requests share them (docs/design.md#long-requests).
+"""Turns of the event loop: how long they take, and how long requests share them.
 
 In one turn, every task that is ready runs until it waits.  No new request or message is read before the turn ends.
+See docs/internals/design.md#long-requests.
 """
 
 import time

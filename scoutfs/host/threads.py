@@ -1,4 +1,4 @@
-"""Starting threads on a host that may have run out of tasks or memory (docs/design.md#blocked-requests)."""
+"""Starting threads on a host that may have run out of tasks or memory (docs/internals/design.md#blocked-requests)."""
 
 import contextlib
 import errno

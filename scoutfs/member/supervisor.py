@@ -1,4 +1,4 @@
-"""The supervisor, which forks the member process and restarts it after a crash (docs/design.md#elections).
+"""The supervisor, which forks the member process and restarts it after a crash (docs/internals/design.md#elections).
 
 The mount process cannot do that itself, because it has busy threads by then, which makes forking unsafe.  The
 supervisor has no threads.  It passes its end of the link to each member process in turn, and never outlives the

@@ -1,4 +1,4 @@
-"""Concurrent reads of the metadata blocks that queries have missed (docs/design.md#speed).
+"""Concurrent reads of the metadata blocks that queries have missed (docs/internals/design.md#speed).
 
 A query runs in the event loop, with exclusive use of its `BlockReader`, until it misses a block.  Its task then
 releases the reader, waits for the block here, and runs the query again.  Other queries run in the meantime.

@@ -34,12 +34,13 @@ the others campaign without waiting for the heartbeat timeout.
 The danger is split brain.  Unlike in Raft, a deposed leader needs no majority to do harm: it can write to the shared
 devices.  So votes only choose who should serve, and with two slots a member even elects itself.  Safety comes from
 steps 7 and 8.  Every server writes ELECT before it reads the other blocks, so of any two, at least one sees the other.
-It then fences an earlier leader, or gives up before one of the same or a later term (docs/design.md#elections).
+It then fences an earlier leader, or gives up before one of the same or a later term
+(docs/internals/design.md#elections).
 
 Two things here are called a lease.  The `LeaderLease` is the short time after a heartbeat in which members decline vote
 requests (step 5).  The others are the leases that a server grants to nodes, without which they may not use the devices.
 A new server must outwait those of its predecessor.  So that this wait overlaps with the heartbeat timeout, followers
-record a *doubt* late in step 1, which keeps the old server from extending them (docs/design.md#doubts).
+record a *doubt* late in step 1, which keeps the old server from extending them (docs/internals/design.md#doubts).
 
 The package maintains these invariants:
 

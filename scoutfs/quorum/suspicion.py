@@ -3,7 +3,7 @@
 A member that receives no heartbeats records a doubt in its quorum block.  The leader's server extends no leases while
 it sees a doubt that the leader has not answered in its own block.  So if the winner of the next election finds its
 doubt still unanswered, it knows that no lease has been extended since the doubt was recorded.  The proof is in
-docs/design.md#doubts.
+docs/internals/design.md#doubts.
 """
 
 import math

@@ -1,5 +1,5 @@
 # cython: annotation_typing=False, auto_pickle=False
-"""Leases, which limit the time for which a node or a server may use the devices (docs/design.md#leases)."""
+"""Leases, which limit the time for which a node or a server may use the devices (docs/internals/design.md#leases)."""
 
 from __future__ import annotations
 

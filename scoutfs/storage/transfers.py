@@ -1,4 +1,4 @@
-"""Concurrent reads and writes of file data, started from the event loop (docs/design.md#speed).
+"""Concurrent reads and writes of file data, started from the event loop (docs/internals/design.md#speed).
 
 A transfer gets up to two attempts.  The first uses non-blocking Linux AIO, and succeeds only if all bytes are
 transferred under a valid lease.  Otherwise the second attempt makes the blocking calls of `Device` in a thread, which
@@ -93,7 +93,7 @@ class Transfer:
         Call this after the coroutine has suspended in `wait`, but before control returns to trio's scheduler.
 
         The caller finds this transfer in the task's `custom_sleep_data`.  It becomes responsible for resuming the
-        coroutine, which it may do at any time and from any task (docs/design.md#speed).
+        coroutine, which it may do at any time and from any task (docs/internals/design.md#speed).
         """
         assert self._waiter is not None
         self._waiter.custom_sleep_data = None

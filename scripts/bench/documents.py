@@ -13,7 +13,10 @@ from typing import Any
 TOP = Path(__file__).parents[2]
 RESULTS, CHART = TOP / "docs/bench/results.json", TOP / "docs/bench/chart.svg"
 SIZE_CHART = TOP / "docs/bench/size.svg"
-_PAGES = [TOP / name for name in ("README.md", "docs/performance.md", "docs/benchmarks.md", "docs/how-to/proxmox.md")]
+_PAGES = [
+    TOP / name
+    for name in ("README.md", "docs/performance.md", "docs/internals/benchmarks.md", "docs/how-to/proxmox.md")
+]
 
 Row = dict[str, Any]
 Part = dict[str, Any]

@@ -1,4 +1,4 @@
-"""The order of the steps by which a node leaves or rejoins (docs/design.md#rejoining, spec 02 §8.3)."""
+"""The order of the steps by which a node leaves or rejoins (docs/internals/design.md#rejoining, spec 02 §8.3)."""
 
 import math
 from collections.abc import Collection

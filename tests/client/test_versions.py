@@ -1,4 +1,4 @@
-"""Data versions and fdatasync, with a power cut at every write (docs/design.md#data-versions)."""
+"""Data versions and fdatasync, with a power cut at every write (docs/internals/design.md#data-versions)."""
 
 import random
 import stat

@@ -1,4 +1,4 @@
-"""Uses and access times of files, with the real kernel (docs/design.md#access-times)."""
+"""Uses and access times of files, with the real kernel (docs/internals/design.md#access-times)."""
 
 import mmap
 import os

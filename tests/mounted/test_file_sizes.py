@@ -1,4 +1,7 @@
-"""The kernel gets the size of a growing file in time, without harm to its pages (docs/design.md#file-sizes)."""
+"""The kernel gets the size of a growing file in time, without harm to its pages.
+
+See docs/internals/design.md#file-sizes.
+"""
 
 import contextlib
 import fcntl

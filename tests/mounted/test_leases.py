@@ -1,4 +1,4 @@
-"""Leases on separate hosts: a mount without one pauses, and a fenced one ends (docs/design.md#leases)."""
+"""Leases on separate hosts: a mount without one pauses, and a fenced one ends (docs/internals/design.md#leases)."""
 
 import contextlib
 import os

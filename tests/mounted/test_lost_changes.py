@@ -1,4 +1,4 @@
-"""Every kind of sync reports the changes that a fence has discarded (docs/design.md#lost-changes)."""
+"""Every kind of sync reports the changes that a fence has discarded (docs/internals/design.md#lost-changes)."""
 
 import contextlib
 import os

@@ -1,4 +1,7 @@
-"""A fenced node does not rejoin while a program believes that it holds a lock (docs/design.md#lost-file-locks)."""
+"""A fenced node does not rejoin while a program believes that it holds a lock.
+
+See docs/internals/design.md#lost-file-locks.
+"""
 
 import contextlib
 import os

@@ -1,4 +1,4 @@
-"""Deep queues of direct reads on a block device, while their lock is handed over (docs/design.md#speed)."""
+"""Deep queues of direct reads on a block device, while their lock is handed over (docs/internals/design.md#speed)."""
 
 import mmap
 import os

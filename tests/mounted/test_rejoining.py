@@ -1,4 +1,4 @@
-"""A fenced mount joins the cluster again in the same FUSE connection (docs/design.md#rejoining)."""
+"""A fenced mount joins the cluster again in the same FUSE connection (docs/internals/design.md#rejoining)."""
 
 import contextlib
 import json

@@ -1,4 +1,4 @@
-"""A host that comes back is not fenced for its earlier mounts (docs/design.md#proof-of-death).
+"""A host that comes back is not fenced for its earlier mounts (docs/internals/design.md#proof-of-death).
 
 Servers would wait ten minutes for a lost mount here, so only a proof lets the others go on.
 """

@@ -1,6 +1,7 @@
-"""Leases granted by simulated servers under the real rules, and the invariant for them (docs/design.md#leases).
+"""Leases granted by simulated servers under the real rules, and the invariant for them.
 
 E1: by the time a server may reclaim a node that never asked it for a lease, all earlier servers' leases have expired.
+See docs/internals/design.md#leases.
 
 The model assumes the worst case.  A server keeps reading the quorum blocks for a while after its process has ended, as
 if it were fenced but still alive.  After each read, it grants the longest possible lease to a node with the slowest

@@ -1,4 +1,4 @@
-"""Fenced members that rejoin by themselves, driven by the real `Lifecycle` (docs/design.md#rejoining).
+"""Fenced members that rejoin by themselves, driven by the real `Lifecycle` (docs/internals/design.md#rejoining).
 
 * J1: none of a node's writes reaches the disk after the node is fenced.
 * J2: once all faults have ended, a fenced member gets its slot back without an administrator.  `Cluster.settle`

@@ -1,4 +1,4 @@
-"""Hosts that reboot and prove that their mounts are dead (docs/design.md#proof-of-death)."""
+"""Hosts that reboot and prove that their mounts are dead (docs/internals/design.md#proof-of-death)."""
 
 import pytest
 

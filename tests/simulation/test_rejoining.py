@@ -1,4 +1,4 @@
-"""Fenced members that rejoin by themselves, with a second fault at each step (docs/design.md#rejoining)."""
+"""Fenced members that rejoin by themselves, with a second fault at each step (docs/internals/design.md#rejoining)."""
 
 import math
 from collections.abc import Callable

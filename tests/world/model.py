@@ -13,7 +13,7 @@ to have replaced.  A write counts as known unless its node may have lost it.
 | Waits are not errors | `Model.call_failed`; `delays`; the deadlines in `search.Search.finish` |
 | No split brain | `storage`; fsck at the end; `search.Search.admin_repair` |
 | No I/O after a fence | `storage`; `Model.write` and `Model.judge_lease` |
-| Files that were open at a fence (docs/design.md#rejoining) | `Model.used_file` |
+| Files that were open at a fence (docs/internals/design.md#rejoining) | `Model.used_file` |
 | Archive | `Register`, for the files that the service of `archive_search` releases |
 | Quotas | `archive_search.ArchiveSearch._write_to_limit` |
 """

@@ -1,4 +1,4 @@
-"""Access times in a cluster: what is stored, when, and at what cost (docs/design.md#access-times)."""
+"""Access times in a cluster: what is stored, when, and at what cost (docs/internals/design.md#access-times)."""
 
 import random
 import time

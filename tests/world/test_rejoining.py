@@ -1,4 +1,4 @@
-"""Fenced nodes that rejoin, and everything that they wait for first (docs/design.md#rejoining)."""
+"""Fenced nodes that rejoin, and everything that they wait for first (docs/internals/design.md#rejoining)."""
 
 import errno
 import fcntl

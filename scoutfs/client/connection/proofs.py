@@ -1,4 +1,4 @@
-"""Reporting of earlier nodes on this host that are provably dead (docs/design.md#proof-of-death)."""
+"""Reporting of earlier nodes on this host that are provably dead (docs/internals/design.md#proof-of-death)."""
 
 import contextlib
 import math

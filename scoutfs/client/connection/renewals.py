@@ -1,4 +1,4 @@
-"""Renewal of a node's lease (docs/design.md#leases)."""
+"""Renewal of a node's lease (docs/internals/design.md#leases)."""
 
 import errno
 import logging

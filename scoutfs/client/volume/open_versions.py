@@ -1,4 +1,7 @@
-"""Data versions that this node has opened in order to overwrite blocks in place (docs/design.md#data-versions)."""
+"""Data versions that this node has opened in order to overwrite blocks in place.
+
+See docs/internals/design.md#data-versions.
+"""
 
 import stat
 from collections.abc import Callable, Iterable

@@ -1,4 +1,4 @@
-"""Choice of the new directories that get a cluster lock of their own (docs/design.md#inode-numbers).  Pure.
+"""Choice of the new directories that get a cluster lock of their own (docs/internals/design.md#inode-numbers).  Pure.
 
 Any directory may become the home of a user or an application, so by default each one begins a *tree*, whose inodes
 share no lock with others.  That is too expensive for all the directories of a large *copy*: a hierarchy that one

@@ -1,6 +1,7 @@
-"""The rules by which a running server decides to fence nodes that may be alive (docs/design.md#eviction).  Pure.
+"""The rules by which a running server decides to fence nodes that may be alive.  Pure.
 
 A node can be given a deadline under three rules:
+See docs/internals/design.md#eviction.
 
 * absent: it is disconnected, or has not recovered after a failover.
 * silent: other nodes are waiting for it, and its host is not responding.

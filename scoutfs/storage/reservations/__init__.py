@@ -1,4 +1,4 @@
-"""Fencing by SCSI and NVMe persistent reservations (docs/design.md#persistent-reservations).
+"""Fencing by SCSI and NVMe persistent reservations (docs/internals/design.md#persistent-reservations).
 
 The modules:
 

@@ -1,4 +1,4 @@
-"""Rules for fencing by persistent reservations (docs/design.md#persistent-reservations).
+"""Rules for fencing by persistent reservations (docs/internals/design.md#persistent-reservations).
 
 The module is pure: it reads no clock, writes no log, and reaches devices only through the `Unit` and `Records` objects
 that it is given.

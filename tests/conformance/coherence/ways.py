@@ -65,7 +65,7 @@ class Reach(enum.Enum):
     PRESENT = enum.auto()
     """Bytes that the file has now; an access to a later page raises SIGBUS."""
     KNOWN = enum.auto()
-    """Bytes that the kernel must know of without a request (docs/design.md#file-sizes)."""
+    """Bytes that the kernel must know of without a request (docs/internals/design.md#file-sizes)."""
 
 
 class Request(NamedTuple):

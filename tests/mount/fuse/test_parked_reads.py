@@ -1,4 +1,4 @@
-"""Reads that wait for the device without a task (docs/design.md#speed), on a scripted device."""
+"""Reads that wait for the device without a task (docs/internals/design.md#speed), on a scripted device."""
 
 import errno
 import math

@@ -1,4 +1,4 @@
-"""The callers that a sync tells of a loss (docs/design.md#lost-changes)."""
+"""The callers that a sync tells of a loss (docs/internals/design.md#lost-changes)."""
 
 from functools import partial
 

@@ -131,7 +131,10 @@ class _Life:
     log_start: int
     rejoins: bool
     loss_reports: int = 0
-    """Number of syncs that may still fail to report what an earlier life has lost (docs/design.md#lost-changes)."""
+    """Number of syncs that may still fail to report what an earlier life has lost.
+
+    See docs/internals/design.md#lost-changes.
+    """
 
 
 class Nemesis:
