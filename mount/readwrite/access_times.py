@@ -13,6 +13,7 @@ import random
 import time
 from contextlib import suppress
 from functools import partial
+from mmap import PAGESIZE
 
 import trio
 
@@ -79,7 +80,7 @@ class AccessTimes:
         pages = self._cache.pages
         if pages.is_mappable(inode.ino):
             self.read(inode)  # the pages may be pinned, so the open has to count
-        elif now - inode.ctime >= DAY:
+        elif now - inode.ctime >= DAY or inode.size <= 2 * PAGESIZE:
             await pages.drop(inode.ino)
         else:
             await pages.drop(inode.ino, 0, 1)

@@ -311,9 +311,9 @@ class FileLookup:
         """Read an inode that the kernel knows.  Raises OSError (ESTALE) if it is gone or may be half deleted."""
         read = read_recounted_inode if for_stat else read_inode_item
         inode = await self._client.ask(read_lock(ino), read, ino, self._client.fmt_vers)
-        if inode is not None and not inode.nlink and self._cache.known(ino).may_be_deleted:
-            inode = None
-        return existing(inode)
+        if inode is None or (not inode.nlink and self._cache.known(ino).may_be_deleted):
+            raise _stale()
+        return inode
 
     def kernel_has_size(self, ino: int) -> bool:
         """Return True if the kernel is known to have the current size of a file."""

@@ -218,7 +218,7 @@ class StagingWaits:
         """
         if flags & O_IOCTLS:
             return False
-        return _is_for_reading(flags) or not inode.offline_blocks or self._may_recall()
+        return not inode.offline_blocks or _is_for_reading(flags) or self._may_recall()
 
     async def has_archiver(self) -> bool:
         """Return True if an archiver policy is set on the volume."""
