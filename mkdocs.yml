@@ -57,6 +57,7 @@ nav:
   - Internals:
       - internals/design.md
       - internals/architecture.md
+      - internals/kernel-caches.md
       - CONTRIBUTING.md
       - internals/benchmarks.md
       - Specification:

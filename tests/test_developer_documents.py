@@ -66,3 +66,10 @@ def test_the_maps_name_existing_source_files(page: str) -> None:
 def test_the_specification_has_every_election_rule() -> None:
     section = (DOCS / "spec/07-extensions.md").read_text().partition("## 10. Election rules")[2].partition("\n#")[0]
     assert re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE) == list(named_rules())
+
+
+def test_the_code_cites_existing_sections_on_kernel_caches() -> None:
+    sections = re.findall(r"^## (\d+)\. ", (DOCS / "internals/kernel-caches.md").read_text(), re.MULTILINE)
+    cited = {number for _, number in _cited(r"[Kk]ernel-caches §(\d+)")}
+    assert len(cited) > 5
+    assert cited <= set(sections)

@@ -118,7 +118,7 @@ class RootGuard:
         waits: False for a probe, which only passes through to `.scoutfs` and may be holding up a cluster lock
         """
         if self._try_read is not None:
-            # Most path walks come here (spec 05 §10.5), and setting a timeout takes longer than the read.
+            # Most path walks come here (kernel-caches §5), and setting a timeout takes longer than the read.
             try:
                 return self._confirm(self._try_read()), True
             except trio.WouldBlock, ScoutfsError:
@@ -185,7 +185,7 @@ class RootGuard:
     def _may_detach_mounts(self, request: Request) -> bool:
         """Return True if a request is the lookup of a name that may have mounts below it.
 
-        If it fails with any error but EINTR, most versions of Linux detach those mounts (spec 05 §10.5).
+        If it fails with any error but EINTR, most versions of Linux detach those mounts (kernel-caches §5).
         """
         return request.name == "lookup" and self._may_lead_to_mounts(request.arguments[1])
 

@@ -1,4 +1,4 @@
-"""Arguments of fcntl(2) that FUSE does not pass on, recovered from the calling thread (spec 05 §10.2).
+"""Arguments of fcntl(2) that FUSE does not pass on, recovered from the calling thread (kernel-caches §2).
 
 Linux sends the same request for a POSIX lock and an OFD lock (`fuse_lk_fill`).  It also resolves SEEK_END beforehand,
 using its cached size (`flock_to_posix_lock`).  If the thread is not visible in /proc, the request is treated as a POSIX

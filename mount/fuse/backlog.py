@@ -1,4 +1,4 @@
-"""A fair queue for reads and direct writes, which keeps one user's flood from delaying the others (spec 05 §10.7).
+"""A fair queue for reads and direct writes, which keeps one user's flood from delaying the others (kernel-caches §7).
 
 The kernel has a single queue for all requests, and asynchronous I/O can add 65,535 to it in one go.  The
 dispatcher moves those into this backlog, which is much faster than answering them, and so quickly gets to the

@@ -1,4 +1,4 @@
-"""Notifications: messages that a FUSE server sends to the kernel without a request (spec 05 §10.1, §10.3).
+"""Notifications: messages that a FUSE server sends to the kernel without a request (kernel-caches §1, §3).
 
 A notification that is documented as non-blocking may be sent from the event loop.  The others can block on a lock that
 an unanswered request holds, so `BlockingNotifications` sends them from threads.

@@ -1,4 +1,6 @@
-"""Coherency of the kernel's caches with cluster locks: inodes, pages, file sizes, dentries, listings (spec 05 §10).
+"""Coherency of the kernel's caches with cluster locks: inodes, pages, file sizes, dentries, listings.
+
+Comments cite the sections of docs/internals/kernel-caches.md by number, as in "kernel-caches §6".
 
 The package maintains these invariants:
 

@@ -1,4 +1,4 @@
-"""Replacement of a cached birth time after an ioctl has changed it, as in a restore (spec 05 §10.10).
+"""Replacement of a cached birth time after an ioctl has changed it, as in a restore (kernel-caches §10).
 
 Only a STATX reply carries a birth time, and no notification invalidates it.  Any other cacheable reply would therefore
 make an old one valid again.  So the attributes of such an inode are not cacheable until a thread of the node has forced

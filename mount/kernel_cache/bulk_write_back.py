@@ -1,4 +1,4 @@
-"""Write-back of dirty mapped pages in large requests, ahead of their invalidation (spec 05 §10.8).
+"""Write-back of dirty mapped pages in large requests, ahead of their invalidation (kernel-caches §8).
 
 INVAL_INODE sends one WRITE for each dirty page, and waits for each reply.  These requests are the only sign that a file
 has dirty pages.  So after a few of them, a thread of the node opens the file under a private name in `.scoutfs`, and

@@ -1,5 +1,5 @@
 # cython: annotation_typing=False, auto_pickle=False
-"""Dentries that the kernel may have cached, and which of them another node may have made wrong (spec 05 §10.5).
+"""Dentries that the kernel may have cached, and which of them another node may have made wrong (kernel-caches §5).
 
 To remove, replace or rename a name, a node needs the locks of both the directory and the inode.  So a positive dentry
 is right as long as this node has kept either of them.  A negative dentry depends on the directory's lock alone.

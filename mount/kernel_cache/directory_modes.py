@@ -1,4 +1,4 @@
-"""Delivery of a directory's new mode and owner after an invalidation has overtaken their GETATTR (spec 05 §10.5).
+"""Delivery of a directory's new mode and owner after an invalidation has overtaken their GETATTR (kernel-caches §5).
 
 Linux ignores such a reply.  ESTALE makes it repeat most calls, but not `fstat`.  So the request waits while a thread
 of the node makes Linux ask again, until it shows the new values.

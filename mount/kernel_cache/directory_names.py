@@ -1,4 +1,4 @@
-"""Names of the directories that the kernel has cached, kept so that a fence detaches no submount (spec 05 §10.5).
+"""Names of the directories that the kernel has cached, kept so that a fence detaches no submount (kernel-caches §5).
 
 If the LOOKUP that revalidates a cached name fails, most versions of Linux drop the dentry and detach all mounts below
 it, in every container.  But a fenced node fails all requests until it has rejoined.  So it makes an exception: it

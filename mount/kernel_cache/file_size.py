@@ -1,6 +1,6 @@
 """Updates of the kernel's cached file sizes: the threads and waits that carry out the decisions of `kernel_size`.
 
-No cluster lock is held during a wait, so a size never delays a lock move.  Rule numbers refer to spec 05 §10.6.
+No cluster lock is held during a wait, so a size never delays a lock move.  Rule numbers refer to kernel-caches §6.
 """
 
 import errno

@@ -1,7 +1,7 @@
 """Deferred notifications: repeats of notifications that may have come too early, and invalidation of old listings.
 
 FUSE does not acknowledge replies.  A notification that overtakes a reply has no effect on what that reply puts into the
-cache, so it has to be sent again (spec 05 §10.5).
+cache, so it has to be sent again (kernel-caches §5).
 """
 
 from collections.abc import Container, Iterable, Sequence

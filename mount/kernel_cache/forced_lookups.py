@@ -1,4 +1,4 @@
-"""Forced lookups, which make Linux drop wrong dentries without the inode lock of their directory (spec 05 §10.5).
+"""Forced lookups, which make Linux drop wrong dentries without the inode lock of their directory (kernel-caches §5).
 
 A thread of the node opens the name, and gets ESTALE for the GETATTR of its permission check.  Linux then repeats the
 walk with LOOKUP_REVAL, which ignores timeouts: it drops a negative dentry, and sends a LOOKUP for a positive one.  Only

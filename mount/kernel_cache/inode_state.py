@@ -115,7 +115,7 @@ class CachedInode:
     def replied(self, inode: InodeItem, is_current: bool) -> bool:
         """Record the attributes that are about to be sent in a reply; return False if the kernel must ignore them.
 
-        The kernel must ignore attributes that could change the size of an open file (spec 05 §10.6, rule 1).
+        The kernel must ignore attributes that could change the size of an open file (kernel-caches §6, rule 1).
 
         is_current: there was no checkpoint since the inode was read, so it cannot have changed
         """
@@ -204,7 +204,7 @@ class CachedInode:
         if self._size is not None:
             self._size.lock_revoked()
             if self.cached_writers:
-                self.pages().suspect(self._size.low())  # spec 05 §10.6, rule 15
+                self.pages().suspect(self._size.low())  # Kernel-caches §6, rule 15
 
 
 class Locked(IntFlag):
@@ -329,7 +329,7 @@ class Pages:
         """Return True if a READ or a stalled request has locked the partial last page of a file of this size."""
         return self.is_pending(Locked.UNREAD | Locked.STALLED, size, size)
 
-    # Spec 05 §10.12.  The pages of a failed READ stay in the cache, *unfilled*.  They may form large folios, each of
+    # Kernel-caches §12.  The pages of a failed READ stay in the cache, *unfilled*.  They may form large folios, each of
     # which Linux locks and requests as a whole.
 
     def read_failed(self, start: int, end: int) -> list[tuple[int, int]]:
@@ -367,7 +367,7 @@ class Pages:
                 start, end = min(start, at), max(end, stop)
         return start, end
 
-    # Spec 05 §10.6, rule 15.  A cached write changes pages before it sends its WRITE, so a READ that is answered in
+    # Kernel-caches §6, rule 15.  A cached write changes pages before it sends its WRITE, so a READ that is answered in
     # between can leave a wrong page in the cache.  Such *refills* are recorded while either of two things is possible:
     # the writer has copied its data into a page that was then dropped, or it has found a stale size and clears the gap.
 

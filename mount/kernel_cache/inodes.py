@@ -1,7 +1,7 @@
 # cython: annotation_typing=False, auto_pickle=False
 """Inodes that the kernel has cached, and the invalidation of their attributes, dentries and listings.
 
-The package docstring gives the order of the steps that follow the revocation of a lock (spec 05 §10).
+The package docstring gives the order of the steps after the revocation of a lock (docs/internals/kernel-caches.md).
 """
 
 from __future__ import annotations

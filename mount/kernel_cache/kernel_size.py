@@ -15,7 +15,7 @@ node knows the kernel's size only within bounds.  Four things change that size:
 The node therefore lets no other reply change the size of an open file.  It *grows* the size with a STORE notification.
 It shrinks the size with a *probe*: one of its own threads looks the file up, and then reads the size back.
 
-The rule numbers in this module refer to the table in spec 05 §10.6.
+The rule numbers in this module refer to the table in kernel-caches §6.
 """
 
 from __future__ import annotations

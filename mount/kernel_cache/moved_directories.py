@@ -1,4 +1,4 @@
-"""Dentries of directories that another node has moved or renamed (spec 05 §10.5).
+"""Dentries of directories that another node has moved or renamed (kernel-caches §5).
 
 A directory has a single dentry, from which Linux answers getcwd(2) and `..` without a request.  It moves the dentry
 when a lookup finds the directory in a new place.  So a node that renames a directory sends a notice, and each node that

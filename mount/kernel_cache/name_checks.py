@@ -1,4 +1,4 @@
-"""Checks that keep path walks from using dentries that another node has made wrong (spec 05 §10.5).
+"""Checks that keep path walks from using dentries that another node has made wrong (kernel-caches §5).
 
 A revocation does not wait for the expiry of suspect dentries, which can block.  It invalidates the attributes of their
 directory, which Linux needs for the permission check of every path walk.  So the next walk sends a GETATTR, and the

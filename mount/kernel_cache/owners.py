@@ -1,4 +1,4 @@
-"""Delivery of an inode's new owner, group, set-ID bits and sticky bit to the kernels of other nodes (spec 05 §10.11).
+"""Delivery of an inode's new owner, group, set-ID bits and sticky bit to other nodes' kernels (kernel-caches §11).
 
 For chmod(2), utimes(2), a sticky directory and more, Linux uses the values that it has, even invalid ones, and a
 refusal never reaches the node.  So the node that changes them sends a notice, and each other node makes its kernel ask.

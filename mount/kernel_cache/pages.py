@@ -1,4 +1,4 @@
-"""Invalidation of the kernel's pages when a lock is revoked (spec 05 §10.3, §10.4, §10.8).
+"""Invalidation of the kernel's pages when a lock is revoked (kernel-caches §3, §4, §8).
 
 The kernel keeps pages locked while a request for them is pending, and invalidation blocks on locked pages.  So the
 invalidation skips the pages of pending READs.  A write that would have to wait for the revoked lock is *admitted*
@@ -659,7 +659,7 @@ class PageCacheInvalidator:
             group.admits_programs = admits_programs
 
     async def _drop(self, pages: _Pieces, dropped: trio.Event) -> None:
-        """Invalidate the ranges, and set `dropped`.  Spec 05 §10.6, rules 15 and 17, rely on these records."""
+        """Invalidate the ranges, and set `dropped`.  Kernel-caches §6, rules 15 and 17, rely on these records."""
         additions = [found.pages().additions for found, *_ in pages]
         for found, *_ in pages:
             found.count_invalidation(1)

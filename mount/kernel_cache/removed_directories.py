@@ -1,4 +1,4 @@
-"""Dentries of directories that another node has removed or replaced (spec 05 §10.5).
+"""Dentries of directories that another node has removed or replaced (kernel-caches §5).
 
 Linux answers getcwd(2) from the dentry for as long as that exists, even if another directory has taken its name.  So
 the node that removes a directory sends a notice, and the others drop the dentry.  That waits for the inode lock of the

@@ -13,7 +13,7 @@ The blocks that a failed fallocate(2) has taken may back pages too, so it gives 
 
 Most such files are never mapped, and a read must not tie up space for long.  So a file's loans are few and short-lived
 until /proc shows that one of its readers has a writable mapping.  The loans of a mapped file do not expire, because its
-pages may be pinned for direct I/O.  See spec 05 §10.8.
+pages may be pinned for direct I/O.  See kernel-caches §8.
 """
 
 import logging

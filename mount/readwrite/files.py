@@ -94,7 +94,7 @@ class ReadWriteFiles(FileLookup):
     """Handlers of all file requests on a node of a cluster.  They raise ScoutfsError or OSError.
 
     The kernel has already checked permissions, but perhaps before another node changed them.  So the handlers check
-    again whatever depends on the owner or the group (spec 05 §10.11).
+    again whatever depends on the owner or the group (kernel-caches §11).
 
     needs_flush: the kernel must report every close(2), because closing releases POSIX locks
     """
@@ -147,7 +147,7 @@ class ReadWriteFiles(FileLookup):
                     found.replied(inode, True)
         if inode.is_regular:
             if size is None and found.opens and not found.size_state().is_exact():
-                # Spec 05 §10.6, rule 6.  The kernel applies this reply late, and the file may have grown again by then.
+                # Kernel-caches §6, rule 6.  The kernel applies this reply late, and the file may have grown by then.
                 # So a probe shrinks the size first, and the reply changes nothing.
                 with suppress(ScoutfsError, trio.Cancelled):  # the change is made
                     await self._cache.sizes.use_inode_lock(ino)
@@ -531,7 +531,7 @@ class ReadWriteFiles(FileLookup):
                     await Zeroing(self.runner, ino, offset, end, request, keep_blocks=kind == _ZERO_RANGE).run()
                 if request.flags & os.O_DSYNC:
                     await self._client.fsync(ino)
-                # Spec 05 §10.6, rule 7.  The kernel would clear its pages between its old size and `end`.
+                # Kernel-caches §6, rule 7.  The kernel would clear its pages between its old size and `end`.
                 if not keep_size and not await self._cache.sizes.prepare(ino, Need.SET):
                     raise InterruptedError(errno.EINTR, os.strerror(errno.EINTR))
                 # Rule 30.  The kernel will raise its size to `end`, so repeat if another node has truncated the file.

@@ -189,7 +189,7 @@ class FileLookup:
             if S_ISDIR(entry.st_mode) and await self._cache.directory_modes.deliver(ino, found, own):
                 return entry
             # An invalidation has overtaken this reply, so the kernel will ignore it and check permissions against the
-            # old mode.  ESTALE makes it retry the call instead (spec 05 §10.5).
+            # old mode.  ESTALE makes it retry the call instead (kernel-caches §5).
             raise _stale()
         return entry
 

@@ -1,6 +1,6 @@
 """Handling of one WRITE request, including its effect on the kernel's cached pages and file size.
 
-Rule numbers refer to spec 05 §10.6.
+Rule numbers refer to kernel-caches §6.
 """
 
 import os

@@ -6,7 +6,7 @@ We do not use `trio.to_thread`, because it fails if the host cannot start a thre
 
 While no new threads can be started, jobs run on reserved threads.  A single reserve could deadlock the node: a CREATE
 holds its directory's lock and waits for a commit; notifications for that directory block on the lock and occupy every
-thread; and the commit never leaves the queue.  Each `Tier` therefore has its own reserve (spec 05 §10.7).
+thread; and the commit never leaves the queue.  Each `Tier` therefore has its own reserve (kernel-caches §7).
 """
 
 import contextlib

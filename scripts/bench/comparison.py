@@ -158,7 +158,7 @@ def home_of(mount: Mount) -> Path:
     """Return the directory of `USER`.
 
     It is not the root directory, because the owner of that directory has an advantage that most users lack: for all
-    others, Linux asks the node for the root's ACL in every lookup of a path through it (spec 05 §10.5).
+    others, Linux asks the node for the root's ACL in every lookup of a path through it (kernel-caches §5).
     """
     return mount.directory / "home"
 

@@ -1,4 +1,4 @@
-"""Birth times in statx(2): their values, their caching, and their changes (spec 05 §10.10)."""
+"""Birth times in statx(2): their values, their caching, and their changes (kernel-caches §10)."""
 
 import ctypes
 import os

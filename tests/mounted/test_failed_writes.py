@@ -1,4 +1,4 @@
-"""The pages of a cached write that fails (spec 05 §10.8)."""
+"""The pages of a cached write that fails (kernel-caches §8)."""
 
 import errno
 import mmap

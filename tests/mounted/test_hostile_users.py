@@ -1,4 +1,4 @@
-"""No user makes a mount, or the programs of others, wait (spec 05 §10.7)."""
+"""No user makes a mount, or the programs of others, wait (kernel-caches §7)."""
 
 import errno
 import fcntl

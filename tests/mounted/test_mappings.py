@@ -1,4 +1,4 @@
-"""Shared writable mappings: their write-back in bulk, and stores to holes of a full volume (spec 05 §10.8)."""
+"""Shared writable mappings: their write-back in bulk, and stores to holes of a full volume (kernel-caches §8)."""
 
 import contextlib
 import errno

@@ -1,4 +1,4 @@
-"""Directories that another node moves, on real mounts (spec 05 §10.5)."""
+"""Directories that another node moves, on real mounts (kernel-caches §5)."""
 
 import contextlib
 import ctypes

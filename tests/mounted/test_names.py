@@ -1,4 +1,4 @@
-"""Dentries that outlive their lock, on the real kernel (spec 05 §10.5)."""
+"""Dentries that outlive their lock, on the real kernel (kernel-caches §5)."""
 
 import contextlib
 import os

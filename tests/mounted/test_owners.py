@@ -1,4 +1,4 @@
-"""Checks that Linux makes from a cached inode, right after another node has changed its owner (spec 05 §10.11)."""
+"""Checks that Linux makes from a cached inode, right after another node has changed its owner (kernel-caches §11)."""
 
 import contextlib
 import errno

@@ -1,4 +1,4 @@
-"""Lookups by which a node follows the directories that another has moved (spec 05 §10.5)."""
+"""Lookups by which a node follows the directories that another has moved (kernel-caches §5)."""
 
 from scoutfs.mount.kernel_cache.moved_directories import TIMEOUT
 from tests.world import steps

@@ -1,4 +1,4 @@
-"""Dentries that outlive the lock of their directory (spec 05 §10.5)."""
+"""Dentries that outlive the lock of their directory (kernel-caches §5)."""
 
 import contextlib
 from collections.abc import Iterator

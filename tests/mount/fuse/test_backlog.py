@@ -1,4 +1,4 @@
-"""Turns of the reads that have piled up, and the order that stays (spec 05 §10.7)."""
+"""Turns of the reads that have piled up, and the order that stays (kernel-caches §7)."""
 
 import socket
 import struct

@@ -1,4 +1,4 @@
-"""Floods of direct I/O: how much of them is in progress, and what gets past them (spec 05 §10.7)."""
+"""Floods of direct I/O: how much of them is in progress, and what gets past them (kernel-caches §7)."""
 
 import os
 import socket

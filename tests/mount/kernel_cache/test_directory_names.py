@@ -1,4 +1,4 @@
-"""Lookups of cached directories on a fenced node (spec 05 §10.5)."""
+"""Lookups of cached directories on a fenced node (kernel-caches §5)."""
 
 import errno
 import stat

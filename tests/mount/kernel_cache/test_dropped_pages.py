@@ -1,4 +1,4 @@
-"""Races of cached writes with the removal of pages.  Rule numbers refer to spec 05 §10.6."""
+"""Races of cached writes with the removal of pages.  Rule numbers refer to kernel-caches §6."""
 
 import errno
 import os

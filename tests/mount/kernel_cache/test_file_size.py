@@ -221,7 +221,7 @@ async def test_the_kernel_gets_the_mode_of_a_file_that_has_grown(file: File, req
     assert (file.linux.size, file.linux.access[0] & 0o777) == (20_000, 0o600)
 
 
-# -- one race for each rule of spec 05 §10.6; `test_shrinking` has the others -----------------------------------------
+# -- one race for each rule of kernel-caches §6; `test_shrinking` has the others ---------------------------------------
 
 
 async def test_an_append_from_a_stale_size_exposes_no_page_past_eof(file: File, autojump_clock):

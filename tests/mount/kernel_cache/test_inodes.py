@@ -1,4 +1,4 @@
-"""Timeouts of replies, and notifications when a lock is revoked (spec 05 §10.5 to §10.8)."""
+"""Timeouts of replies, and notifications when a lock is revoked (kernel-caches §5 to §8)."""
 
 import pytest
 import trio

@@ -1,4 +1,4 @@
-"""Files whose pages Linux locks and reads in large folios, as it does from 7.4 on (spec 05 §10.12)."""
+"""Files whose pages Linux locks and reads in large folios, as it does from 7.4 on (kernel-caches §12)."""
 
 import os
 from collections.abc import Awaitable, Callable

@@ -1,4 +1,4 @@
-"""Invalidation of pages when a lock is revoked, and the requests admitted meanwhile (spec 05 §10.4, §10.8)."""
+"""Invalidation of pages when a lock is revoked, and the requests admitted meanwhile (kernel-caches §4, §8)."""
 
 import itertools
 import os

@@ -1,4 +1,4 @@
-"""Races in which the kernel's size shrinks, as programs see them.  Rule numbers refer to spec 05 §10.6."""
+"""Races in which the kernel's size shrinks, as programs see them.  Rule numbers refer to kernel-caches §6."""
 
 import os
 from contextlib import suppress

@@ -1,4 +1,4 @@
-"""Requests of one node that overlap, or fail halfway, and so could leave a wrong dentry (spec 05 §10.5)."""
+"""Requests of one node that overlap, or fail halfway, and so could leave a wrong dentry (kernel-caches §5)."""
 
 import errno
 from unittest import mock
