@@ -21,6 +21,7 @@ nav:
   - tutorial.md
   - How-to:
       - how-to/install.md
+      - how-to/upgrade.md
       - how-to/iscsi-cluster.md
       - how-to/two-hosts.md
       - how-to/network.md
@@ -43,6 +44,7 @@ nav:
   - Reference:
       - guarantees.md
       - reference/limits.md
+      - reference/known-bugs.md
       - reference/fencing.md
       - reference/troubleshooting.md
       - reference/fsck.md
@@ -59,6 +61,7 @@ nav:
       - internals/architecture.md
       - internals/kernel-caches.md
       - CONTRIBUTING.md
+      - internals/testing.md
       - internals/benchmarks.md
       - Specification:
           - spec/README.md

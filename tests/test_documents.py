@@ -43,8 +43,23 @@ def test_no_fstab_line_needs_a_key_file() -> None:
 
 
 def test_documents_name_no_commits() -> None:
-    # Longer numbers are the IDs of volumes and mounts, or checksums.
-    assert _found(r"(?<![\w.-])(?=\d*[a-f])(?=[a-f]*\d)(?:[0-9a-f]{7}|[0-9a-f]{40})(?![\w.-]\w)\b", DOCUMENTS) == []
+    """Only the generated line that says where figures come from may name one."""
+    # Numbers of other lengths are the IDs of volumes and mounts, or checksums.
+    commit = r"(?<![\w.-])(?=\d*[a-f])(?=[a-f]*\d)(?:[0-9a-f]{7,12}|[0-9a-f]{40})(?![\w.-]\w)\b"
+    assert _found(rf"^(?!Measured on ).*?({commit})", DOCUMENTS) == []
+
+
+def test_the_manual_names_no_version_before_the_previous_release() -> None:
+    releases = re.findall(r"^## (\S+)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
+    unsupported = "|".join(map(re.escape, releases[2:]))
+    pages = [path for path in (*DOCUMENTS, *(ROOT / "docs/man").iterdir()) if path.name != "CHANGELOG.md"]
+    assert _found(rf"(?<![\w.])(?:{unsupported})(?!\.?\w)", pages) == []
+
+
+def test_each_limit_and_known_bug_is_short_and_has_a_remedy_or_says_so() -> None:
+    rows = [row for page in ("limits", "known-bugs") for row in _rows((ROOT / f"docs/reference/{page}.md").read_text())]
+    assert len(rows) > 50
+    assert [row for row in rows if len(row) != 3 or not all(0 < len(cell.split()) <= 50 for cell in row)] == []
 
 
 def test_nothing_recommends_a_package_of_our_name_from_pypi() -> None:

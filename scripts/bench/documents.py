@@ -24,6 +24,9 @@ Part = dict[str, Any]
 
 _ORIGIN = "date", "commit", "host"
 
+_IN_SYNCS = "append and fsync", "pgbench"
+"""Workloads that the overview leaves to the table of syncs, so that the page has one figure for each."""
+
 _TEXT, _BAR = "#768390", "#3987e5"
 """Colors that are readable on light and dark backgrounds."""
 
@@ -105,7 +108,7 @@ def _side_by_side(on_loop: list[Row], on_array: list[Row]) -> str:
         for row in rows:
             work, _, other = row["what"].partition(" : ")
             is_other_system = other and " of " not in other and other != "one process"
-            if is_other_system:
+            if is_other_system and not work.startswith(_IN_SYNCS):
                 columns = {f"ScoutFS{suffix}": _number(row["ours"]), f"{other}{suffix}": _number(row["other"])}
                 rates.setdefault(work, {}).update(columns)
     systems = list(dict.fromkeys(name for each in rates.values() for name in each))

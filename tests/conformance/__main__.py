@@ -1,7 +1,7 @@
 """Compare a mounted volume with POSIX, Linux and the expectations of many programs.
 
 Each suite runs on its own volume, which must be undamaged afterwards, with an ext4 filesystem for comparison.
-docs/conformance.md lists the excluded tests with the reasons.  Needs root, FUSE, loop devices and some GiB below
+docs/internals/testing.md says which tests are excluded, and why.  Needs root, FUSE, loop devices and some GiB below
 the temporary directory (TMPDIR).  The exit status is 1 if any test failed.
 """
 

@@ -1,10 +1,10 @@
-"""Excluded tests of the suites: the table in `docs/conformance.md`."""
+"""Excluded tests of the suites: the table in `docs/internals/testing.md`."""
 
 import re
 from pathlib import Path
 from typing import NamedTuple
 
-DOCUMENT = Path(__file__).parents[2] / "docs" / "conformance.md"
+DOCUMENT = Path(__file__).parents[2] / "docs/internals/testing.md"
 HEADING = "| suite | left out | why |"
 
 

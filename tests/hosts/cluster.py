@@ -94,7 +94,7 @@ class UpgradeSteps(NamedTuple):
     @classmethod
     def read(cls) -> UpgradeSteps:
         """Read them from the pages."""
-        (commands,) = indented_blocks(section(GUIDE.with_name("install.md").read_text(), "## Upgrade"))
+        (commands,) = indented_blocks(section(GUIDE.with_name("upgrade.md").read_text(), "## Upgrade the hosts"))
         unmount, package, mount = commands.splitlines()
         released = README.with_name("CHANGELOG.md").read_text().partition("\n## 0.4.0")[2]
         quoted = re.findall(r"`(.*?)`", section(released, "### Upgrade"))

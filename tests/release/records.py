@@ -102,10 +102,8 @@ def summary(check: ReleaseCheck, records: Iterable[StepRecord], product: str, ex
         text = f"outdated: {text}"
     if not all(record.was_idle for record in done):
         text += ", beside other load"
-    before = [test for record in done for test in record.failed_before]
-    for label, tests in ("failures", failed), ("failed in an earlier run", before):
-        if names := [f"`{re.sub('[`|]', '', test)}`" for test in tests if test not in explained]:
-            text += f"; {label}: {', '.join(names[:NAMED_FAILURES])}" + ", ..." * (len(names) > NAMED_FAILURES)
+    if names := [f"`{re.sub('[`|]', '', test)}`" for test in failed if test not in explained]:
+        text += f"; failures: {', '.join(names[:NAMED_FAILURES])}" + ", ..." * (len(names) > NAMED_FAILURES)
     return text
 
 
@@ -117,21 +115,29 @@ def explained_failures(document: str) -> set[str]:
 
 def with_table(document: str, checks: Iterable[ReleaseCheck], records: Sequence[StepRecord]) -> str:
     """Return the text of docs/conformance.md with a new table of results."""
-    lines = ["| check | result | minutes | date | commit |", "|---|---|--:|---|---|"]
+    lines = ["| check | result | minutes |", "|---|---|--:|"]
+    shown: list[StepRecord] = []
     for check in checks:
         done = [record for record in steps_of(check, records).values() if record]
+        shown += done
         cells = [
             check.title,
             summary(check, records, records[-1].product if records else "", explained_failures(document)),
             f"{sum(record.seconds for record in done) / 60:.0f}" if done else "",
-            max((record.date for record in done), default=""),
-            ", ".join(sorted({f"`{record.commit}`" for record in done})),
         ]
         lines.append(f"| {' | '.join(cells)} |")
-    if machines := sorted({record.machine for record in records}):
-        lines += ["", f"Test machine: {'; '.join(machines)}."]
+    if shown:
+        lines += ["", _origin(shown)]
     before, _, after = re.split(r"<!-- /?release-checks -->", document)
     return "\n".join([f"{before}<!-- release-checks -->", "", *lines, "", f"<!-- /release-checks -->{after}"])
+
+
+def _origin(records: Sequence[StepRecord]) -> str:
+    """Return a sentence with all dates, commits and machines that the results come from."""
+    dates = ", ".join(sorted({record.date for record in records}))
+    commits = ", ".join(sorted({f"`{record.commit}`" for record in records}))
+    machines = "; ".join(sorted({record.machine for record in records}))
+    return f"Measured on {dates} at commit {commits} ({machines})."
 
 
 def _round(check: ReleaseCheck, number: int) -> Iterator[str]:

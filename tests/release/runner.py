@@ -90,6 +90,8 @@ class ReleaseRun:
         """Print the state of a check; return True if it is complete for this code, and has no unexplained failure."""
         done = [record for record in steps_of(check, self._records).values() if record]
         print(f"{check.name:16} {summary(check, self._records, self._revision.product, self._explained)}")
+        for test in sorted({test for record in done for test in record.failed_before}):
+            print(f"{'':16} passed only when repeated: {test}; if no commit has mended it, list it as a known bug")
         return not self._due(check) and all(self._explained.issuperset(record.failed) for record in done)
 
     def store(self) -> None:

@@ -51,8 +51,10 @@ class Checkout:
 
     def row(self) -> tuple[str, str]:
         """Return the result and the commits in the table."""
-        cells = (self.root / DOCUMENT).read_text().partition("| Sample | ")[2].split("|")
-        return cells[0].strip().replace(", beside other load", ""), cells[3].strip(" `")
+        page = (self.root / DOCUMENT).read_text()
+        result = page.partition("| Sample | ")[2].partition(" |")[0]
+        commits = page.partition(" at commit `")[2].partition("` (")[0]
+        return result.replace(", beside other load", ""), commits
 
     def _git(self, *arguments: str) -> str:
         return subprocess.check_output(["git", *arguments], cwd=self.root, text=True, env={"PATH": os.environ["PATH"]})
@@ -86,7 +88,7 @@ def test_an_interrupted_run_cleans_up_and_resumes(checkout: Checkout, name: str)
     assert checkout.row() == ("3 passed, 0 failed", checkout.first)
 
 
-def test_a_failed_step_is_repeated_only_after_a_change(checkout: Checkout) -> None:
+def test_a_failed_step_is_repeated_only_after_a_change(checkout: Checkout, capsys: pytest.CaptureFixture[str]) -> None:
     check = sample(PASS, once(FAIL))
     assert checkout.run(check) == (1, "01")
     checkout.commit(DOCUMENT, PAGE + "\n")
@@ -94,10 +96,8 @@ def test_a_failed_step_is_repeated_only_after_a_change(checkout: Checkout) -> No
     assert checkout.row() == ("1 passed, 1 failed; failures: `two`", checkout.first)
     second = checkout.commit("tests/test_two.py")
     assert checkout.run(check) == (0, "1")
-    assert checkout.row() == (
-        "2 passed, 0 failed; failed in an earlier run: `two`",
-        "`, `".join(sorted([checkout.first, second])),
-    )
+    assert checkout.row() == ("2 passed, 0 failed", "`, `".join(sorted([checkout.first, second])))
+    assert "passed only when repeated: two;" in capsys.readouterr().out
 
 
 def test_results_for_different_products_are_not_added_up(checkout: Checkout) -> None:
