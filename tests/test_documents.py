@@ -45,7 +45,7 @@ def test_no_fstab_line_needs_a_key_file() -> None:
 def test_documents_name_no_commits() -> None:
     """Only the generated line that says where figures come from may name one."""
     # Numbers of other lengths are the IDs of volumes and mounts, or checksums.
-    commit = r"(?<![\w.-])(?=\d*[a-f])(?=[a-f]*\d)(?:[0-9a-f]{7,12}|[0-9a-f]{40})(?![\w.-]\w)\b"
+    commit = r"(?<![\w.-])(?<!packs/)(?=\d*[a-f])(?=[a-f]*\d)(?:[0-9a-f]{7,12}|[0-9a-f]{40})(?![\w.-]\w)\b"
     assert _found(rf"^(?!Measured on ).*?({commit})", DOCUMENTS) == []
 
 

@@ -141,9 +141,9 @@ def test_a_change_of_the_product_outdates_the_results(checkout: Checkout) -> Non
     assert checkout.run(check) == (0, "0")
     checkout.write("scripts/functions", "")
     assert checkout.run(check) == (2, "")
-    checkout.commit("scripts/functions")
+    second = checkout.commit("scripts/functions")
     assert main(checkout.root, [check, other], ["--busy", "other"]) == 0
-    assert checkout.row() == ("outdated: 1 passed, 0 failed", checkout.first)
+    assert checkout.row() == ("outdated: 1 passed, 0 failed", "`, `".join(sorted([checkout.first, second])))
 
 
 def test_parallel_steps_run_once_each(checkout: Checkout) -> None:
