@@ -40,10 +40,6 @@ class ArchiveSearch(Search):
         can_recall = any(host.can_answer and host.node.fails_since > self.world.now for host in hosts)
         return can_recall and super().are_delays_bounded()
 
-    def fault_full_device(self, host: Machine) -> None:
-        # With an archive, a request that can fit would wait for the other fillers instead of failing.
-        self._start_filling(host, "ask_for_too_much")
-
     def fault_kill_service(self, host: Machine) -> None:
         host.kill(SERVICE)
         self.delays.failed(host)

@@ -125,15 +125,6 @@ class Program:
             finally:
                 self._world.sleep(FULL_TIME * self._random.random())
 
-    def ask_for_too_much(self) -> None:
-        """Preallocate more than the volume can hold."""
-        self._model.may_be_full = True
-        with self._closing(self._calls.open_unnamed("")) as file:
-            try:
-                self._calls.preallocate(file, 0, 1 << 40)
-            finally:
-                self._world.sleep(FULL_TIME * self._random.random())
-
     def fill_metadata_device(self) -> None:
         """Do the same with extended attributes."""
         self._model.may_be_full = True

@@ -30,7 +30,7 @@ BATCH_SHARE = 16
 RATE_SECONDS = 5.0
 """Least working time over which the rate is measured, once there is that much."""
 IDLE_AFTER = 2.0
-"""Seconds after the last batch at which the pipeline no longer reports a rate."""
+"""Seconds after the last full batch at which the pipeline no longer reports a rate."""
 
 Start = Callable[[Callable[[], None]], object]
 """Function that runs a batch, usually in a new thread."""
@@ -58,12 +58,22 @@ def copy_and_release(
     return list(outcomes.items())
 
 
+def is_large(files: dict[int, Candidate], size: int) -> bool:
+    """Return True if a batch would take much longer than one of the usual `size`."""
+    return any(decisions.online_bytes(it.inode) > 2 * size for it in files.values())
+
+
 @dataclass(slots=True, eq=False)
 class _Batch:
-    """Files in flight, and the bytes that they have yet to free.  A large batch is a file that takes many turns."""
+    """Files in flight, with the bytes that they should free and those that they have freed.
+
+    is_full: its size was not limited by a lack of files.  Only such batches show how fast the target is.
+    is_large: it is one file, which takes as long as several batches
+    """
 
     files: dict[int, Candidate]
     size: int
+    is_full: bool
     is_large: bool
     freed: int = 0
 
@@ -86,8 +96,10 @@ class ReleasePipeline:
         self._copying = set[int]()
         """The files that other jobs of this process are uploading."""
         self._error: ScoutfsError | OSError | None = None
+        self.freed = 0
+        """Bytes that all ended batches have freed."""
         self._history = deque([(0.0, 0)])
-        """(Working seconds, freed bytes) since the start, at the ends of the latest batches."""
+        """(Seconds with a full batch in flight, bytes freed in them) since the start, at the ends of the latest ones."""
         self._marked_at = float("-inf")
         """Uptime of the last entry of `_history`, or of the end of a pause."""
 
@@ -97,14 +109,10 @@ class ReleasePipeline:
         return bool(self._batches)
 
     @property
-    def freed(self) -> int:
-        """Bytes that all ended batches have freed."""
-        return self._history[-1][1]
-
-    @property
     def rate(self) -> int:
-        """Bytes freed each second; 0 if that is unknown, or if the pipeline is idle or failing."""
-        is_working = self._batches or self._volume.clock.uptime() - self._marked_at < IDLE_AFTER
+        """Bytes freed each second; 0 if that is unknown, or if the pipeline is failing or short of work."""
+        with self.changed:
+            is_working = self._has_full_batch() or self._volume.clock.uptime() - self._marked_at < IDLE_AFTER
         return self._measured_rate() if is_working and self._error is None else 0
 
     def batch_size(self, total: int) -> int:
@@ -156,14 +164,16 @@ class ReleasePipeline:
         finally:
             end_claims()
 
-    def submit(self, files: dict[int, Candidate], *, is_large: bool, even_if_used: bool) -> int:
+    def submit(self, files: dict[int, Candidate], size: int, *, even_if_used: bool) -> int:
         """Start a batch, and return the bytes that it should free.
 
+        size: the result of `batch_size`
         even_if_used: also release files that have been opened since they were ranked
         """
-        batch = _Batch(files, sum(decisions.online_bytes(it.inode) for it in files.values()), is_large)
+        held = sum(decisions.online_bytes(it.inode) for it in files.values())
+        batch = _Batch(files, held, 2 * held >= size or len(files) >= copier.FILES_MAX, is_large(files, size))
         with self.changed:
-            if not self._batches:
+            if batch.is_full and not self._has_full_batch():
                 self._marked_at = self._volume.clock.uptime()
             self._batches.append(batch)
         self._start(partial(self._run, batch, none_spared if even_if_used else partial(self._used_since, files)))
@@ -196,9 +206,14 @@ class ReleasePipeline:
         finally:
             with self.changed:
                 self.failures.update(failed)
-                self._record(batch.freed)
+                self.freed += batch.freed
+                if batch.is_full:
+                    self._record(batch.freed)
                 self._batches.remove(batch)
                 self.changed.notify_all()
+
+    def _has_full_batch(self) -> bool:
+        return any(it.is_full for it in self._batches)
 
     def _record(self, size: int) -> None:
         now = self._volume.clock.uptime()

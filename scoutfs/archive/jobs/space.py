@@ -12,7 +12,7 @@ from scoutfs.archive.files.marks import RECENT, SECOND, WorkQueue
 from scoutfs.archive.files.recency import Candidate, UseTier
 from scoutfs.archive.files.volume import ArchivedVolume
 from scoutfs.archive.jobs import copier, queues
-from scoutfs.archive.jobs.pipeline import ReleasePipeline
+from scoutfs.archive.jobs.pipeline import ReleasePipeline, is_large
 from scoutfs.archive.targets.packs import BLOCK_SIZE
 
 SCAN_PATIENCE = 20
@@ -177,14 +177,13 @@ class ReleaseChooser:
         submitted = 0
         chosen = decisions.enough(filter(is_free, candidates), wanted)
         for batch in decisions.release_batches(chosen, size, copier.FILES_MAX):
-            is_large = any(online_bytes(it.inode) > 2 * size() for it in batch.values())
             with pipeline.changed:
-                while not pipeline.has_slot(is_large=is_large):
+                while not pipeline.has_slot(is_large=is_large(batch, size())):
                     if self._is_stuck():
                         return submitted
                     pipeline.changed.wait()
             pipeline.check()
-            submitted += pipeline.submit(batch, is_large=is_large, even_if_used=even_if_used)
+            submitted += pipeline.submit(batch, size(), even_if_used=even_if_used)
         pipeline.check()
         return submitted
 
