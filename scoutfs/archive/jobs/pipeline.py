@@ -99,7 +99,7 @@ class ReleasePipeline:
         self.freed = 0
         """Bytes that all ended batches have freed."""
         self._history = deque([(0.0, 0)])
-        """(Seconds with a full batch in flight, bytes freed in them) since the start, at the ends of the latest ones."""
+        """(Seconds with a full batch in flight, bytes freed) since the start, at the ends of the latest ones."""
         self._marked_at = float("-inf")
         """Uptime of the last entry of `_history`, or of the end of a pause."""
 
