@@ -20,7 +20,7 @@ _GRANT = struct.Struct("<QI4x")
 _FLAGS = struct.Struct("<Q")
 _PLAN = struct.Struct("<QQQQQB7x")
 _INO = struct.Struct("<Q")
-_REPORT = struct.Struct("<QQQ?7x")
+_REPORT = struct.Struct("<QQQI?3x")
 
 
 class SpaceRequest(NamedTuple):
@@ -70,8 +70,8 @@ class SpacePlan(NamedTuple):
     """Message from a process that offers to be the releaser.  `token` tells the processes of one node apart.
 
     watermark: free blocks at `release-above`
-    rate: blocks that it frees each second; 0 while it frees none, or does not know
-    refused: file whose requests must fail, unless more than `refused_at` blocks are free by now; 0 for none
+    rate: blocks that it frees each second, or expects to; 0 while it can free none
+    refused, refused_id: inode number and ID of a request that must fail if it is still blocked; 0 for none
     held: files whose requests must wait, whatever is free
     """
 
@@ -79,7 +79,7 @@ class SpacePlan(NamedTuple):
     watermark: int = 0
     rate: int = 0
     refused: int = 0
-    refused_at: int = 0
+    refused_id: int = 0
     rank: int = ReleaserRank.ABLE
     held: tuple[int, ...] = ()
 
@@ -93,7 +93,8 @@ class SpaceReport(NamedTuple):
     """Answer to a `SpacePlan`.
 
     longest_ms: age of the oldest request
-    stalled_ms: time for which requests have been blocked without any grant
+    stalled_ms: age of the oldest blocked request
+    missing: blocks that the first blocked request lacks
     is_releaser: the process has been chosen
     blocked: the first of the requests that wait for blocks to be freed
     """
@@ -101,6 +102,7 @@ class SpaceReport(NamedTuple):
     free: int = 0
     longest_ms: int = 0
     stalled_ms: int = 0
+    missing: int = 0
     is_releaser: bool = False
     blocked: tuple[SpaceRequest, ...] = ()
 

@@ -45,6 +45,7 @@ def test_freed_blocks_go_to_recalls_and_then_to_the_oldest_writer() -> None:
     assert [it.id for it in queue.report(RELEASER, SpacePlan(1), 0.0).blocked] == [3, 1, 2]
     assert free_more(queue, 100) == [3]
     assert free_more(queue, RESERVE + 99) == [], "the small request must not pass the older one"
+    assert queue.report(RELEASER, SpacePlan(1), 0.0).missing == 1
     assert free_more(queue, RESERVE + 100) == [1]
     assert free_more(queue, RESERVE + 1) == [2]
     assert SpaceState.BLOCKED not in queue.state
@@ -113,9 +114,9 @@ def test_a_held_file_waits_and_holds_nobody_up() -> None:
     assert queue.settle(LIFETIME) == {A: [SpaceGrant(1, 100)]}, "a hold must end with its releaser"
 
 
-@pytest.mark.parametrize(("free", "answers"), [(5, {A: [SpaceGrant(2, 0)]}), (6, {})])
-def test_a_refusal_counts_only_if_no_block_has_been_freed_since(free: int, answers: object) -> None:
-    queue = served(free, SpacePlan(1, refused=write(2).ino, refused_at=5))
+@pytest.mark.parametrize(("id", "answers"), [(2, {A: [SpaceGrant(2, 0)]}), (1, {})])
+def test_a_refusal_counts_only_for_the_request_that_the_releaser_has_seen(id: int, answers: object) -> None:
+    queue = served(5, SpacePlan(1, refused=write(2).ino, refused_id=id))
     queue.post(A, [write(1), write(2)], 0.0)
     assert queue.settle(0.0) == answers
 
@@ -177,7 +178,7 @@ def test_the_largest_messages_fit_and_come_back_whole() -> None:
             space.build_plan(plan),
             space.parse_plan,
         ),
-        (report := SpaceReport(1, 2, 3, True, tuple(requests)), space.build_report(report), space.parse_report),
+        (report := SpaceReport(1, 2, 3, 4, True, tuple(requests)), space.build_report(report), space.parse_report),
     ):
         assert len(data) <= MAX_DATA_LEN
         assert parse(data) == value

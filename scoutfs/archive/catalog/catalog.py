@@ -127,7 +127,21 @@ def tenure(volume: ArchivedVolume) -> Tenure:
     if not head.base:
         raise TargetError(NOT_COMPLETE, errno.EAGAIN)
     policy = volume.policy
-    return policy.archive, policy.target, policy.endpoint_url, head.volume
+    found = policy.archive, policy.target, policy.endpoint_url, head.volume
+    volume.last_tenure = volume.clock.uptime(), found
+    return found
+
+
+def recent_tenure(volume: ArchivedVolume, age: float) -> tuple[Tenure, Target]:
+    """Take `RECORDS`, and return the result of `tenure` with its target, unless one is less than `age` seconds old."""
+    target, policy = volume.target, volume.policy
+    if volume.last_tenure:
+        checked_at, found = volume.last_tenure
+        is_same = found[:3] == (policy.archive, policy.target, policy.endpoint_url)
+        if is_same and volume.clock.uptime() - checked_at < age:
+            return found, target
+    with volume.locked(RECORDS):
+        return tenure(volume), volume.target
 
 
 def check_tenure(volume: ArchivedVolume, before: Tenure) -> None:

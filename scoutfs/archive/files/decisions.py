@@ -129,7 +129,9 @@ def excess(free: int, total: int, percent: int) -> int:
 
 def online_bytes(inode: Inode) -> int:
     """Return the bytes that a release of a file should free."""
-    return inode.online_blocks * BLOCK_SIZE or (0 if inode.offline_blocks else inode.size)  # else it is preallocated
+    allocated = inode.blocks * 512 - inode.offline_blocks * BLOCK_SIZE
+    # Earlier versions have not counted preallocated blocks.
+    return allocated or (0 if inode.offline_blocks else inode.size)
 
 
 def is_finished(inode: Inode, now: float, copy_after: int) -> bool:

@@ -55,6 +55,9 @@ class ArchivedVolume(MountedVolume):
     on_wait: called before blocking on a lock
     """
 
+    last_tenure: tuple[float, tuple[str, str, str, str]] | None = None
+    """Uptime and result of the latest call of `catalog.tenure`."""
+
     def __init__(self, root: str, name: str = "", on_wait: Callable[[], None] = lambda: None) -> None:
         self.root = Path(root)
         self.name = name or root

@@ -60,16 +60,16 @@ def copy(
     *,
     purpose: CopyPurpose = CopyPurpose.MISSING,
     claim: Callable[[int], bool] = lambda ino: True,
+    tenure_age: float = 0.0,
 ) -> Iterator[list[Outcome]]:
     """Copy the files that need a copy, and yield a list of outcomes after each pack.  Raises TargetError.
 
     claim: called just before each file is read; returns False to leave it out
+    tenure_age: see `catalog.recent_tenure`
     """
 
     def write_pack(inos: list[int]) -> list[Outcome]:
-        with volume.locked(RECORDS):
-            tenure = catalog.tenure(volume)
-            target = volume.target
+        tenure, target = catalog.recent_tenure(volume, tenure_age)
         with SpooledTemporaryFile(PIECE_SIZE) as lists:
             pack = _Pack(volume, lists, progress, purpose)
             with volume.uploading(pack.name), suppress(_Abandoned), closing(pack.stream(inos, claim)) as stream:

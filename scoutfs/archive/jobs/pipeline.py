@@ -21,14 +21,16 @@ from scoutfs.archive.targets.targets import TargetError, UnreadableObject
 
 BATCHES_MAX = 4
 """Maximum number of batches in flight."""
-BATCH_SECONDS = 1.0
+BATCH_SECONDS = 2.0
 """Time between the ends of two batches.  Each has fixed costs under a lock, but frees its blocks only at its end."""
 BATCH_MIN = 8 << 20
 """Bytes below which a batch takes no less time, because of its requests and commits."""
-BATCH_SHARE = 16
+BATCH_SHARE = 12
 """Divisor: on a small volume, a batch has at most this share of the blocks."""
 RATE_SECONDS = 5.0
 """Least working time over which the rate is measured, once there is that much."""
+TENURE_AGE = 3.0
+"""Seconds for which a batch begins on another batch's proof that the volume owns the archive.  It ends with its own."""
 IDLE_AFTER = 2.0
 """Seconds after the last full batch at which the pipeline no longer reports a rate."""
 
@@ -42,19 +44,22 @@ def copy_and_release(
     progress: Progress = no_progress,
     spared: Spared = none_spared,
     uncopied: Collection[int] = (),
+    tenure_age: float = 0.0,
 ) -> list[Outcome]:
     """Release files, first making a new copy of any file whose copy is missing, bad or currently unreadable.
 
     uncopied: files that are known to lack a copy, which saves an attempt
+    tenure_age: see `catalog.recent_tenure`
     """
+    release = partial(releaser.release, volume, progress=progress, spared=spared, tenure_age=tenure_age)
     outcomes: dict[int, ScoutfsError | None] = {ino: FileChanged() for ino in inos if ino in uncopied}
-    outcomes.update(releaser.release(volume, (ino for ino in inos if ino not in uncopied), progress, spared))
+    outcomes.update(release(ino for ino in inos if ino not in uncopied))
     missing = [ino for ino, error in outcomes.items() if isinstance(error, BadCopy | FileChanged)]
     unreadable = [ino for ino, error in outcomes.items() if isinstance(error, UnreadableObject)]
     for again, purpose in (missing, CopyPurpose.MISSING), (unreadable, CopyPurpose.SPARE):
-        for copied in copier.copy(volume, again, purpose=purpose):
+        for copied in copier.copy(volume, again, purpose=purpose, tenure_age=tenure_age):
             outcomes.update(copied)
-            outcomes.update(releaser.release(volume, (ino for ino, error in copied if not error), progress, spared))
+            outcomes.update(release(ino for ino, error in copied if not error))
     return list(outcomes.items())
 
 
@@ -119,6 +124,12 @@ class ReleasePipeline:
         """Return the bytes that a batch should have on a volume of `total` bytes."""
         size = min(max(int(self._measured_rate() * BATCH_SECONDS), BATCH_MIN), copier.PACK_SIZE)
         return min(size, max(total // BATCH_SHARE, BATCH_MIN // 8))
+
+    @property
+    def expected(self) -> int:
+        """Bytes that the batches in flight should add to `freed`."""
+        with self.changed:
+            return sum(it.size for it in self._batches)
 
     def pending(self, *, is_soon: bool = False) -> int:
         """Return the bytes that the batches have yet to free.  With `is_soon`, leave out the large ones."""
@@ -195,7 +206,7 @@ class ReleasePipeline:
             inos = sorted(batch.files.keys() - spared(list(batch.files)))
             files = readable_files(volume, inos)
             uncopied = {file.inode.ino for file in files if not marks.current_record(file, volume.policy)}
-            outcomes = dict(copy_and_release(volume, inos, count, spared, uncopied))
+            outcomes = dict(copy_and_release(volume, inos, count, spared, uncopied, TENURE_AGE))
             failed = [ino for ino in batch.files if outcomes.get(ino, True) or not batch.freed]
         except (ScoutfsError, OSError) as error:
             if isinstance(error, TargetError) and error.refuses_writes:

@@ -32,6 +32,8 @@ INTERVAL, BLOCKED_INTERVAL = 0.5, 0.1
 """Seconds between two plans, usually and while programs are waiting."""
 LAST_RESORT_AFTER = 1.0
 """Seconds for which programs wait before open files are touched.  Nodes are still committing and deleting meanwhile."""
+ONSET = 8.0
+"""Seconds over which the space above the watermark is given out before a rate is known, to let the first batch end."""
 LONG_WAIT = 10.0
 """Seconds from which a wait for free space is a problem in the status."""
 PAUSE_MAX = 10.0
@@ -91,8 +93,13 @@ class QueueReleaser:
         self._report = SpaceReport()
         self._has_queue = False
         self._total = 0
+        self._served: tuple[object, float] = None, 0.0
+        """The situation for which it last looked for files, and when."""
+        self._refused_at = float("-inf")
         self._error = ""
         self._freed_at_error = 0
+        self._is_in_vain = False
+        """True if the volume is above the watermark, and no file can be released."""
         self._is_stopped = False
 
     def problems(self) -> dict[str, str]:
@@ -138,8 +145,9 @@ class QueueReleaser:
             limit = PAUSE_MAX if not self._blocked else BLOCKED_PAUSE_MAX if self._error else 0.0
             if now - paused_at < min(pause, limit):
                 continue
+            has_failed = False
             try:
-                is_in_vain = self._step()
+                self._is_in_vain = self._step()
                 self.pipeline.check()
                 if self._error and (self.pipeline.freed > self._freed_at_error or not self.pipeline.is_busy):
                     _log.info("%s: releasing is working again", volume.name)
@@ -147,9 +155,9 @@ class QueueReleaser:
             except (ScoutfsError, OSError) as error:
                 volume.refresh()  # fails after a fence
                 self._failed(error)
-                is_in_vain = True
+                has_failed = True
             paused_at = time.monotonic()
-            if is_in_vain:
+            if has_failed or self._is_in_vain:
                 pause = min(max(2 * pause, INTERVAL, VAIN_SHARE * (paused_at - now)), PAUSE_MAX)
             elif not self._error:
                 pause = 0.0
@@ -171,38 +179,51 @@ class QueueReleaser:
         return not self._releases.enforce_watermarks() and not self.pipeline.is_busy
 
     def _serve(self, report: SpaceReport) -> None:
+        releases = self._releases
+        now = time.monotonic()
+        situation = report.blocked[0], report.missing
+        if situation == self._served[0] and now - self._served[1] < INTERVAL:
+            return
+        self._served = situation, now
         inos = {request.ino for request in report.blocked}
-        wanted = min(sum(request.blocks for request in report.blocked) * BLOCK_SIZE, self._total)
+        missing = report.missing * BLOCK_SIZE
         kept = inos.union(self._holds.held)
-        if self._releases.make_room(wanted, kept) or report.stalled_ms < 1000 * LAST_RESORT_AFTER:
+        if releases.make_room(missing, kept):
+            return
+        if report.stalled_ms < 1000 * LAST_RESORT_AFTER and now - self._refused_at > LAST_RESORT_AFTER:
             return
         Scanner(self._volume).run()  # the newest files may not be in the work queues yet
-        if self._releases.make_room(wanted, kept, is_thorough=True) or self._releases.release_open(wanted, kept):
+        if releases.make_room(missing, kept, is_thorough=True) or releases.release_open(missing, kept):
             return
-        largest = self._largest(inos)
-        victims = self._releases.victims(wanted, largest)[: self._holds.room] if self._has_queue else []
-        if not victims:
-            self._refuse(largest, report.free)
+        largest = self._largest(report.blocked)
+        victims = releases.victims(missing, largest.ino)[: self._holds.room] if self._has_queue else []
+        if sum(decisions.online_bytes(it.inode) for it in victims) < missing:
+            self._refuse(largest)
             return
-        self._holds.add([it.inode.ino for it in victims], inos, time.monotonic())
+        self._holds.add([it.inode.ino for it in victims], inos, now)
         self._exchange()
-        self._releases.release_victims(victims)
+        releases.release_victims(victims)
 
-    def _largest(self, inos: set[int]) -> int:
-        files = {ino: self._volume.describe(ino) for ino in sorted(inos)}
-        return max(files, key=lambda ino: decisions.online_bytes(file.inode) if (file := files[ino]) else 0)
+    def _largest(self, requests: tuple[SpaceRequest, ...]) -> SpaceRequest:
+        def size(request: SpaceRequest) -> int:
+            file = self._volume.describe(request.ino)
+            return request.blocks * BLOCK_SIZE + (decisions.online_bytes(file.inode) if file else 0)
 
-    def _refuse(self, ino: int, free: int) -> None:
-        """Fail the calls that are waiting for space for one file.  Once it has been released, the others may fit."""
+        return max(requests, key=size)
+
+    def _refuse(self, request: SpaceRequest) -> None:
+        """Fail a call that is waiting for space.  Once its file has been released, the others may fit."""
         volume = self._volume
         if self.pipeline.refusal:
             _log.error("%s: files cannot be copied to make room: %s", volume.name, self.pipeline.refusal)
         _log.warning("%s is full, and no file can be released: see scoutfs archive status DIR", volume.name)
-        self._holds.advance([ino], time.monotonic())
+        self._refused_at = time.monotonic()
+        self._served = None, 0.0
+        self._holds.advance([request.ino], self._refused_at)
         self._forgive()
-        self._exchange(ino, free)
+        self._exchange(request.ino, request.id)
         if not self._has_queue:
-            volume.fail_waiters(ino, errno.ENOSPC, for_space=True)
+            volume.fail_waiters(request.ino, errno.ENOSPC, for_space=True)
 
     def _advance_holds(self) -> None:
         holds = self._holds
@@ -227,13 +248,13 @@ class QueueReleaser:
         if isinstance(error, TargetError):
             self._doubt()
         elif blocked := self._blocked:  # unlike an outage, this may never end
-            self._refuse(self._largest({request.ino for request in blocked}), self._report.free)
+            self._refuse(self._largest(blocked))
 
     def _watermark(self) -> int:
         """Return the free bytes at `release-above`."""
         return decisions.excess(0, self._total, self._volume.policy.release_above)
 
-    def _exchange(self, refused: int = 0, refused_at: int = 0) -> None:
+    def _exchange(self, refused: int = 0, refused_id: int = 0) -> None:
         volume = self._volume
         rank = (
             ReleaserRank.LEADING
@@ -243,10 +264,12 @@ class QueueReleaser:
             else ReleaserRank.WITHOUT_LOCKS
         )
         with self._talking:
-            rate = 0 if self._error else self.pipeline.rate // BLOCK_SIZE
             watermark = self._watermark() // BLOCK_SIZE
+            rate = self.pipeline.rate // BLOCK_SIZE or int(watermark / ONSET)
+            if self._error or self._is_in_vain or not self.is_leading:
+                rate = 0
             report = volume.serve_space(
-                SpacePlan(self._token, watermark, rate, refused, refused_at, rank, self._holds.held)
+                SpacePlan(self._token, watermark, rate, refused, refused_id, rank, self._holds.held)
             )
             self._has_queue = report is not None
             self._report = report or self._local_report()
@@ -256,4 +279,4 @@ class QueueReleaser:
         free = self._volume.data_space()[0]
         inos = self._local_writers() if free < BATCH_MIN else []
         requests = tuple(SpaceRequest(0, ino, 1) for ino in inos)
-        return SpaceReport(free // BLOCK_SIZE, 0, int(1000 * LAST_RESORT_AFTER), True, requests)
+        return SpaceReport(free // BLOCK_SIZE, 0, int(1000 * LAST_RESORT_AFTER), 1, True, requests)

@@ -43,16 +43,20 @@ def none_spared(inos: list[int]) -> set[int]:
 
 
 def release(
-    volume: ArchivedVolume, inos: Iterable[int], progress: Progress = no_progress, spared: Spared = none_spared
+    volume: ArchivedVolume,
+    inos: Iterable[int],
+    progress: Progress = no_progress,
+    spared: Spared = none_spared,
+    tenure_age: float = 0.0,
 ) -> Iterator[Outcome]:
     """Release the files that match their copies.  A file with a bad copy is queued for copying.  Raises TargetError.
 
     spared: called between the comparison and the release
+    tenure_age: see `catalog.recent_tenure`
     """
     reader = PackReader(volume)
     for batch in catalog.batches(inos, SORTED_MAX):
-        with volume.locked(RECORDS):
-            tenure = catalog.tenure(volume)
+        tenure, _ = catalog.recent_tenure(volume, tenure_age)
         rest = in_pack_order(volume, batch)[::-1]
         while rest:
             outcomes: dict[int, ScoutfsError | None] = {}

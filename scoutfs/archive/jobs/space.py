@@ -54,14 +54,15 @@ class ReleaseChooser:
                 has_chosen = True
         return has_chosen
 
-    def make_room(self, wanted: int, kept: Collection[int], *, is_thorough: bool = False) -> bool:
-        """Release closed files other than `kept` for waiting programs.  Return False if none is left or on its way.
+    def make_room(self, missing: int, kept: Collection[int], *, is_thorough: bool = False) -> bool:
+        """Release closed files other than `kept` for waiting programs.  Return False if they lack `missing` bytes.
 
         is_thorough: search even where a recent search has found nothing
         """
         pipeline = self._pipeline
         volume = self._volume
-        wanted = max(wanted, pipeline.batch_size(volume.data_space()[1])) - pipeline.pending(is_soon=True)
+        freed = pipeline.freed
+        wanted = max(missing, pipeline.batch_size(volume.data_space()[1])) - pipeline.pending(is_soon=True)
         if wanted <= 0:
             return True
         volume.sync()
@@ -69,15 +70,22 @@ class ReleaseChooser:
         idle = (it for it in _idle(volume) if it.tier is UseTier.ORDINARY)
         closed = self._usable(chain(idle, self._closed(0, is_thorough=is_thorough)), ATTEMPTS)
         others = (it for it in closed if it.inode.ino not in kept)
-        # Another job's pack can take long, so a small file is worth a second upload.
-        return bool(self._submit(others, wanted, is_urgent=True)) or pipeline.is_busy or pipeline.is_copying()
+        self._submit(others, wanted, is_urgent=True)
+        return self._is_coming(missing, freed) or pipeline.is_copying()
 
-    def release_open(self, wanted: int, kept: Collection[int]) -> bool:
-        """Release open files other than `kept` that have a copy, unless a whole-file recall is filling them."""
+    def _is_coming(self, missing: int, freed: int) -> bool:
+        """Return True if the batches free `missing` bytes, counted from when the pipeline had `freed` so many."""
+        with self._pipeline.changed:
+            return self._pipeline.freed - freed + self._pipeline.expected >= missing
+
+    def release_open(self, missing: int, kept: Collection[int]) -> bool:
+        """Do the same as `make_room` with open files that have a copy, unless a whole-file recall is filling them."""
+        freed = self._pipeline.freed
         volume = self._volume
         readable = (it for it in queues.by_last_use(volume) if it.tier <= UseTier.OPEN or self._has_ranges(it))
         others = (it for it in self._usable(readable, ATTEMPTS) if it.inode.ino not in kept)
-        return bool(self._submit(others, wanted, is_urgent=True, even_if_used=True))
+        self._submit(others, missing, is_urgent=True, even_if_used=True)
+        return self._is_coming(missing, freed)
 
     def victims(self, wanted: int, kept: int) -> list[Candidate]:
         """Return the smallest files other than `kept` that are being written or recalled, enough to free `wanted`."""
@@ -98,7 +106,8 @@ class ReleaseChooser:
         pending = self._pipeline.pending()
         space = volume.data_space()
         wanted = decisions.excess(*space, policy.release_to) - pending
-        if wanted <= 0:
+        # While batches are in flight, more is about to be written, so wait until a whole one is needed.
+        if wanted <= 0 or (pending and wanted < self._pipeline.batch_size(space[1])):
             return False
         volume.sync()
         volume.refresh()
@@ -115,15 +124,29 @@ class ReleaseChooser:
                     has_scan = True
                     still_read += it.inode.online_blocks * BLOCK_SIZE
 
-        freed = self._submit(self._usable(idle()), wanted)
-        needed = decisions.excess(*space, policy.release_above) - pending - still_read
-        if has_scan and freed >= needed:
+        def needed() -> int:
+            return decisions.excess(*space, policy.release_above) - pending - still_read
+
+        is_scan_enough = False
+
+        def chosen() -> Iterator[Candidate]:
+            nonlocal is_scan_enough
+            taken = 0
+            for it in self._usable(idle(), seen=seen):
+                taken += online_bytes(it.inode)
+                yield it
+            is_scan_enough = has_scan and taken >= needed()
+            if not is_scan_enough:
+                yield from decisions.enough(self._usable(self._closed(rest), seen=seen), wanted - still_read - taken)
+
+        seen = set[int]()
+        freed = self._submit(chosen(), wanted)
+        if is_scan_enough:
             return False
-        freed += self._submit(self._usable(self._closed(rest)), wanted - still_read - freed)
         # An open file would be recalled at once, so it even waits for the files that are not ready to be released yet.
-        if not freed and needed > 0 and not _has_other_files(volume):
+        if not freed and needed() > 0 and not _has_other_files(volume):
             opened = (it for it in queues.by_last_use(volume, rest) if it.tier is UseTier.OPEN)
-            self._submit(self._usable(opened), needed, even_if_used=True)
+            self._submit(self._usable(opened), needed(), even_if_used=True)
         return freed > 0 and not self._is_stuck()
 
     def _closed(self, rest: int, *, is_thorough: bool = False) -> Iterator[Candidate]:
@@ -149,10 +172,12 @@ class ReleaseChooser:
     def _uncopied(self) -> Iterator[Candidate]:
         return takewhile(lambda _: not self._pipeline.refusal, _uncopied(self._volume))
 
-    def _usable(self, candidates: Iterable[Candidate], attempts: int = 1) -> Iterator[Candidate]:
-        """Yield each candidate once, unless it is in flight or has failed `attempts` times."""
+    def _usable(
+        self, candidates: Iterable[Candidate], attempts: int = 1, seen: set[int] | None = None
+    ) -> Iterator[Candidate]:
+        """Yield each candidate once, unless it is in flight, has failed `attempts` times, or is in `seen`."""
         pipeline = self._pipeline
-        seen = set[int]()
+        seen = set() if seen is None else seen
         for it in candidates:
             ino = it.inode.ino
             if ino not in seen and not pipeline.is_in_flight(ino) and pipeline.failures[ino] < attempts:
@@ -171,7 +196,7 @@ class ReleaseChooser:
 
         def is_free(it: Candidate) -> bool:
             if is_urgent and online_bytes(it.inode) <= size():
-                return True
+                return True  # another job's pack can take long, so a small file is worth a second upload
             return not pipeline.is_copying(it.inode.ino) and (not is_urgent or pipeline.has_slot(is_large=True))
 
         submitted = 0

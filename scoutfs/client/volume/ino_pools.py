@@ -91,7 +91,7 @@ class InoPools:
         self._now = now
         self._allocating = trio.Lock()
         self._batch = BATCH
-        self._written = 0.0
+        self._written = GROUP_SHARE  # the groups that have filled the volume are the first to be released
         self._spare = range(0)
         """Inode numbers in lock groups that are not assigned to a pool yet."""
         self.reset(LOCK_GROUP)

@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from scoutfs.format.space import REQUESTS_MAX, SpaceGrant, SpacePlan, SpaceReport, SpaceRequest, SpaceState
+from scoutfs.format.space import BLOCKS_MAX, REQUESTS_MAX, SpaceGrant, SpacePlan, SpaceReport, SpaceRequest, SpaceState
 from scoutfs.metadata.allocator import DATA_FILL_TARGET
 
 LIFETIME = 3.0
@@ -32,7 +32,7 @@ _MARGIN_SHARE, _MARGIN = 16, 4
 """Rationing begins with 1/_MARGIN_SHARE of the volume left, and at least `_MARGIN` grants before the end.
 
 That is well before the reserve, because the server sees other allocations only when they are committed.  For the same
-reason, while files are being released it begins as far ahead of the watermark as one node's blocks reach.
+reason, while writers can be paced it begins ahead of the watermark, by up to the free blocks that one node holds.
 """
 _ROOM_SHARE = 8
 """Divisor: one grant takes at most this share of the room, so that a large request leaves some for the others."""
@@ -85,7 +85,7 @@ class SpaceQueue:
         self._unreachable = 0
         self._unreachable_until = -math.inf
         self._paced_until = -math.inf
-        self._stalled_since: float | None = None
+        self._missing = 0
         self._releaser = 0
         self._plan = SpacePlan(0)
         self._planned_at = -math.inf
@@ -141,10 +141,11 @@ class SpaceQueue:
     def report(self, rid: int, plan: SpacePlan, now: float) -> SpaceReport:
         """Return the answer to a plan."""
         longest = now - next((it.since for it in self._waiting.values()), now)
-        stalled = now - self._stalled_since if self._blocked and self._stalled_since is not None else 0.0
+        stalled = now - min((it.since for it in self._blocked), default=now)
         blocked = tuple(it.request for it in self._blocked[:REQUESTS_MAX])
+        missing = min(self._missing, BLOCKS_MAX) if blocked else 0
         is_releaser = self._is_releaser(rid, plan)
-        return SpaceReport(self._free or 0, int(1000 * longest), int(1000 * stalled), is_releaser, blocked)
+        return SpaceReport(self._free or 0, int(1000 * longest), int(1000 * stalled), missing, is_releaser, blocked)
 
     def settle(self, now: float) -> dict[int, list[SpaceGrant]]:
         """Return the answers that are due, by rid, and update `state` and `due`."""
@@ -161,22 +162,20 @@ class SpaceQueue:
             return answers
         reserve = self._reserve if has_releaser else 0
         plan = self._plan
-        refused = plan.refused if self._free <= plan.refused_at else 0
         self._plan = plan._replace(refused=0)
         waiting = [it for it in self._waiting.values() if it.request.ino not in plan.held]
         for it in sorted(waiting, key=lambda it: not self._may_use_reserve(it)):
             blocks = self._grant(it, 0 if self._may_use_reserve(it) else reserve, now)
-            if blocks is None and it.request.ino != refused:
+            if blocks is None and (it.request.ino, it.request.id) != (plan.refused, plan.refused_id):
                 self._blocked.append(it)
             elif blocks != 0:
                 del self._waiting[it.rid, it.request.id]
                 self._answered[it.rid].add(it.request.id)
                 answers.setdefault(it.rid, []).append(SpaceGrant(it.request.id, blocks or 0))
-        if self._blocked and self._stalled_since is None:
-            self._stalled_since = now
         available = self._available()
         is_near_end = available < max(_MARGIN * LEAST, self._total // _MARGIN_SHARE)
-        is_short = is_near_end or (plan.rate > 0 and available < plan.watermark + DATA_FILL_TARGET)
+        lead = min(plan.watermark // 2, DATA_FILL_TARGET)
+        is_short = is_near_end or (plan.rate > 0 and available < plan.watermark + lead)
         self.state = SpaceState.HAS_RELEASER if has_releaser else SpaceState.NONE
         if has_releaser and (is_short or self._waiting or plan.held):
             self.state |= SpaceState.RATIONED
@@ -190,7 +189,10 @@ class SpaceQueue:
         available = self._available()
         room = available - max(reserve, self._unreachable)
         least = max(min(request.blocks, LEAST), 1)
-        if self._blocked or room < least:
+        if self._blocked:
+            return None
+        if room < least:
+            self._missing = least - room
             return None
         speed = math.inf if request.is_recall else pace(available, self._plan.watermark, self._plan.rate)
         if speed < math.inf and now < self._paced_until:
@@ -205,7 +207,6 @@ class SpaceQueue:
                     break
                 earlier.passed += blocks
         self.granted[waiting.rid] += blocks
-        self._stalled_since = None
         return blocks
 
     def _may_use_reserve(self, waiting: _Waiting) -> bool:
