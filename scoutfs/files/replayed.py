@@ -22,7 +22,7 @@ def with_logs_replayed(volume: Volume, report: Report | None) -> Volume:
     if not volume.super.may_have_records:
         return volume
     # Other volumes need none of the server's code, which takes long to import.
-    from scoutfs.server.trees.replay_view import replay_in_memory
+    from scoutfs.metadata.shared_trees.replay_view import replay_in_memory
 
     try:
         replayed = replay_in_memory(volume.meta)

@@ -22,7 +22,7 @@ def check_replayed(
     if super_block is None or not super_block.may_have_records:
         return check_volume(meta, data, progress=progress)
     # Other volumes need none of the server's code, which takes long to import.
-    from scoutfs.server.trees.replay_view import replay_in_memory
+    from scoutfs.metadata.shared_trees.replay_view import replay_in_memory
 
     replayed = replay_in_memory(meta)
     if not replayed.records and not replayed.losses:

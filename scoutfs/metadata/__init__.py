@@ -21,6 +21,7 @@ The modules:
     log_tree_writer, search_log    a commit's writes to a node's log tree and search log
     merge                          merging of log trees into the main tree
     intent_log                     reading an intent log, and turning it into a commit
+    shared_trees/                  changes to the trees that all nodes share, and their commit
 
     damaged                        snapshots with unreadable blocks
     salvage                        leaves below damaged parents

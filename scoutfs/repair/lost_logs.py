@@ -10,7 +10,7 @@ from scoutfs.format.intent_log import LogArea, PageHeader
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.fsck.check import Evidence
 from scoutfs.metadata.salvage import Search
-from scoutfs.server.trees.replay_view import UNKNOWN_NODES, Logs, read_logs
+from scoutfs.metadata.shared_trees.replay_view import UNKNOWN_NODES, Logs, read_logs
 from scoutfs.storage.device import Device, DeviceError
 
 

@@ -307,8 +307,8 @@ class _Repair:
         Also records the blocks of the logs, so that they are still there if the repair is interrupted or undone.
         """
         # Other volumes need none of the server's code, which takes long to import.
+        from scoutfs.metadata.shared_trees.replay_view import loss_texts
         from scoutfs.repair.lost_logs import find_logs
-        from scoutfs.server.trees.replay_view import loss_texts
 
         assert before.super_block is not None
         assert before.evidence is not None
@@ -347,7 +347,7 @@ class _Repair:
         best = min(outcomes, key=lambda outcome: outcome.report.errors, default=None)
         if best is None or best.super_block is None or best.report.errors > _PLAUSIBLE_ERRORS:
             return None
-        from scoutfs.server.trees.replay_view import read_logs
+        from scoutfs.metadata.shared_trees.replay_view import read_logs
 
         # The checks have not read the logs.  Only those can show that the damage has cleared their mark, which the data
         # device does not have, or that they hold the first items of a later format version.

@@ -19,13 +19,13 @@ from scoutfs.format.srch import SrchCompact
 from scoutfs.format.superblock import VolumeOptions
 from scoutfs.log import Log, RepeatFilter
 from scoutfs.metadata.free_space import Statfs
+from scoutfs.metadata.shared_trees.items import Declined
 from scoutfs.metadata.snapshot import ROOTS_SIZE, Roots, build_roots
 from scoutfs.network.session import PeerRequest, ServerSession, SessionError
 from scoutfs.server.locks.lock_and_omap import LockAndOmapService
 from scoutfs.server.locks.recall_board import RecallBoard
 from scoutfs.server.requests import VolumeRequests
 from scoutfs.server.space.service import SpaceService
-from scoutfs.server.trees.items import Declined
 
 Handler = Callable[[int, ServerSession, PeerRequest], None]
 """A request handler.  It takes the node's rid, its session and the request, and may respond now or later."""

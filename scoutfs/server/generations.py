@@ -9,8 +9,8 @@ from contextlib import suppress
 import trio
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.server.trees.group_commit import GroupCommit, OpenTransactions, QueuedChange
-from scoutfs.server.trees.volume import ServerVolume
+from scoutfs.metadata.shared_trees.group_commit import GroupCommit, OpenTransactions, QueuedChange
+from scoutfs.metadata.shared_trees.volume import ServerVolume
 
 STEP_INTERVAL = 2.0
 """Seconds between generation steps while files are changing."""

@@ -4,8 +4,8 @@ import logging
 
 from scoutfs.format.superblock import SuperFlag
 from scoutfs.log import Log
-from scoutfs.server.trees.group_commit import GroupCommit
-from scoutfs.server.trees.volume import ServerVolume
+from scoutfs.metadata.shared_trees.group_commit import GroupCommit
+from scoutfs.metadata.shared_trees.volume import ServerVolume
 
 
 def record_kernel_host(volume: GroupCommit, address: str, log: Log) -> None:

@@ -18,12 +18,12 @@ from scoutfs.host.workers import offload
 from scoutfs.keys.ring import ids_text
 from scoutfs.keys.volume_keys import READ_INTERVAL, VolumeKeys, new_record
 from scoutfs.log import Log, RepeatFilter
+from scoutfs.metadata.shared_trees.group_commit import GroupCommit
+from scoutfs.metadata.shared_trees.volume import ServerVolume
 from scoutfs.network.listener import Listener
 from scoutfs.quorum.roster import MemberWatch
 from scoutfs.server.clients import Clients
-from scoutfs.server.trees.group_commit import GroupCommit
 from scoutfs.server.trees.mounted_clients import recorded_nodes
-from scoutfs.server.trees.volume import ServerVolume
 from scoutfs.storage.key_copies import read_key_copies, write_key_copies
 from scoutfs.storage.volume import Volume
 

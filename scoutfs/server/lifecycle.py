@@ -29,6 +29,8 @@ from scoutfs.keys.volume_keys import VolumeKeys
 from scoutfs.log import DamageLog, Log
 from scoutfs.metadata.btree import Root
 from scoutfs.metadata.free_space import Statfs, count_free
+from scoutfs.metadata.shared_trees.group_commit import GroupCommit, OpenTransactions
+from scoutfs.metadata.shared_trees.log_trees import all_log_trees
 from scoutfs.metadata.snapshot import Roots
 from scoutfs.network.connection import KEEPALIVE_DEFAULT_MS, host_answers
 from scoutfs.network.listener import Listener, listen
@@ -60,8 +62,6 @@ from scoutfs.server.key_keeper import KeyKeeper
 from scoutfs.server.membership import MembersHandler, Slots
 from scoutfs.server.requests import MERGE_WAIT_DEFAULT_MS
 from scoutfs.server.service import Service
-from scoutfs.server.trees.group_commit import GroupCommit, OpenTransactions
-from scoutfs.server.trees.log_trees import all_log_trees
 from scoutfs.server.trees.mounted_clients import RecordedNode, recorded_nodes
 from scoutfs.storage.lease import boot_time
 from scoutfs.storage.volume import Volume

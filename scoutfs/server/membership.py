@@ -13,12 +13,12 @@ from scoutfs.format.quorum import QuorumBlock, QuorumConfig, QuorumConfigStruct,
 from scoutfs.host.workers import run_in_thread
 from scoutfs.keys.current import CurrentKeys
 from scoutfs.log import Log
+from scoutfs.metadata.shared_trees.group_commit import GroupCommit
+from scoutfs.metadata.shared_trees.volume import ServerVolume
 from scoutfs.quorum.changes import Commit, HandOver, Situation, next_step
 from scoutfs.quorum.leaders import Blocks
 from scoutfs.server.clients import Clients
 from scoutfs.server.fencing.earlier_leaders import LeaderIdentity
-from scoutfs.server.trees.group_commit import GroupCommit
-from scoutfs.server.trees.volume import ServerVolume
 from scoutfs.storage.confirmations import confirm, confirmed
 from scoutfs.storage.volume import Volume
 

@@ -14,6 +14,10 @@ from scoutfs.format.logs import LogMergeComplete, LogMergeRequest, LogTrees
 from scoutfs.format.payloads import NetCount, NetInodeAlloc, NetLend, NetResizeDevices, NetSeq
 from scoutfs.format.srch import SrchCompact
 from scoutfs.format.superblock import VolumeOptions
+from scoutfs.metadata.shared_trees.group_commit import BlocksOfNode, GroupCommit, Pending
+from scoutfs.metadata.shared_trees.items import Declined
+from scoutfs.metadata.shared_trees.log_trees import commit_transaction, drain_freed_data, finalize, is_finalized, newest
+from scoutfs.metadata.shared_trees.volume import ServerVolume
 from scoutfs.metadata.stable_seq import stable_seq
 from scoutfs.network.session import PeerRequest, ServerSession
 from scoutfs.server.trees import (
@@ -27,12 +31,8 @@ from scoutfs.server.trees import (
 )
 from scoutfs.server.trees.data_recall import Recalls
 from scoutfs.server.trees.get_log_trees import Next, NoRoom, Opened, get_log_trees, merge_wait, open_ahead
-from scoutfs.server.trees.group_commit import BlocksOfNode, GroupCommit, Pending
-from scoutfs.server.trees.items import Declined
-from scoutfs.server.trees.log_trees import commit_transaction, drain_freed_data, finalize, is_finalized, newest
 from scoutfs.server.trees.merge_splicing import AGAIN, get_log_merge
 from scoutfs.server.trees.mounted_clients import RecordedNode, is_recorded, record
-from scoutfs.server.trees.volume import ServerVolume
 
 MERGE_WAIT_DEFAULT_MS = 500
 """Default milliseconds that GET_LOG_TREES waits for other nodes to commit, so that a log merge can begin."""

@@ -20,6 +20,7 @@ from scoutfs.format.net import EXTENSIONS, Command, Greeting, GreetingFlag, NetE
 from scoutfs.format.payloads import HEALTH_ABSENT_MAX, NetHealth, NetRid
 from scoutfs.log import Log, RepeatFilter
 from scoutfs.metadata.free_space import Statfs
+from scoutfs.metadata.shared_trees.group_commit import GroupCommit
 from scoutfs.metadata.snapshot import Roots
 from scoutfs.network.connection import LINGER, Connection
 from scoutfs.network.framing import Frame, greeting_response
@@ -37,7 +38,6 @@ from scoutfs.server.locks.lock_and_omap import LockAndOmapService
 from scoutfs.server.membership import MembersHandler
 from scoutfs.server.requests import MERGE_WAIT_DEFAULT_MS, VolumeRequests
 from scoutfs.server.space.service import SpaceService
-from scoutfs.server.trees.group_commit import GroupCommit
 from scoutfs.server.trees.log_commits import AwaitedCommits
 from scoutfs.server.trees.mounted_clients import RecordedNode, forget, set_member
 

@@ -16,7 +16,7 @@ from scoutfs.format.keys import FsType, InodeIndexType, Zone
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.btree import Leaf
-from scoutfs.server.trees.volume import ServerVolume
+from scoutfs.metadata.shared_trees.volume import ServerVolume
 from scoutfs.storage.volume import Volume
 
 AT_ONCE = 50_000

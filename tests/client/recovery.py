@@ -11,14 +11,14 @@ from scoutfs.format.logs import LogTrees
 from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.btree import tree_of
 from scoutfs.metadata.intent_log import find_log
+from scoutfs.metadata.shared_trees.group_commit import OpenTransactions, QueuedChange
+from scoutfs.metadata.shared_trees.log_trees import is_finalized, is_open
+from scoutfs.metadata.shared_trees.replay import replay
+from scoutfs.metadata.shared_trees.replay_view import replay_in_memory
+from scoutfs.metadata.shared_trees.volume import ServerVolume
 from scoutfs.metadata.writer import BlockWriter
 from scoutfs.server.requests import reclaim
-from scoutfs.server.trees.group_commit import OpenTransactions, QueuedChange
-from scoutfs.server.trees.log_trees import is_finalized, is_open
 from scoutfs.server.trees.mounted_clients import recorded_nodes
-from scoutfs.server.trees.replay import replay
-from scoutfs.server.trees.replay_view import replay_in_memory
-from scoutfs.server.trees.volume import ServerVolume
 from scoutfs.storage.volume import Volume, read_super_block
 from tests.client.power_cuts import Cut, Flush, LoggingIO, Write
 from tests.memory import Image, MemoryIO

@@ -2,7 +2,7 @@
 
 import pytest
 
-from scoutfs.server.trees.group_commit import OpenTransactions
+from scoutfs.metadata.shared_trees.group_commit import OpenTransactions
 from scoutfs.storage.device import DeviceTooSmall
 from scoutfs.storage.volume import Volume
 from tests.world import steps

@@ -22,7 +22,7 @@ from scoutfs.files.namespace.create import create, create_unlinked
 from scoutfs.format import intent_log as log_format
 from scoutfs.format.intent_log import LogArea
 from scoutfs.metadata.block_lists import ListNode, read_node
-from scoutfs.server.trees.watermarks import AllocatorWatermarks
+from scoutfs.metadata.shared_trees.watermarks import AllocatorWatermarks
 from tests.budget import SEED, SOAK, budget, only_soak, soak
 from tests.client.archive_trees import ArchiveTree
 from tests.client.cut_checks import Checker, History

@@ -15,8 +15,8 @@ from scoutfs.files.rebuild import LOST_FOUND
 from scoutfs.files.replayed import with_logs_replayed
 from scoutfs.format.keys import FsType, Key, Zone
 from scoutfs.fsck.replayed import check_replayed
+from scoutfs.metadata.shared_trees.replay_view import read_logs
 from scoutfs.repair.repair import Repaired, repair_volume
-from scoutfs.server.trees.replay_view import read_logs
 from scoutfs.storage.device import Device
 from scoutfs.storage.volume import Volume
 from tests.budget import SEED, budget, soak

@@ -22,11 +22,11 @@ from scoutfs.fsck.kinds import Kind
 from scoutfs.fsck.replayed import check_replayed
 from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.metadata.btree import tree_of
+from scoutfs.metadata.shared_trees.replay_view import replay_in_memory
 from scoutfs.metadata.writer import NoBlocks
 from scoutfs.repair.new_blocks import NewBlocks
 from scoutfs.repair.repair import Repaired, repair_volume
 from scoutfs.repair.transaction import count_write
-from scoutfs.server.trees.replay_view import replay_in_memory
 from scoutfs.storage.backup import erase_backups
 from scoutfs.storage.creation import NewVolume
 from scoutfs.storage.device import Device

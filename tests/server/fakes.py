@@ -9,7 +9,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import BlockError
 from scoutfs.format.quorum import Event, QuorumBlock, QuorumConfig, QuorumConfigStruct, SlotAddress, config_to_struct
 from scoutfs.format.superblock import SuperBlock
-from scoutfs.server.trees.group_commit import OpenTransactions, QueuedChange
+from scoutfs.metadata.shared_trees.group_commit import OpenTransactions, QueuedChange
 from scoutfs.server.trees.mounted_clients import RecordedNode, record
 from scoutfs.storage.lease import Lease
 from scoutfs.storage.volume import SUPER_OFFSET, Volume

@@ -30,11 +30,11 @@ from scoutfs.metadata.btree import Btree, Root
 from scoutfs.metadata.btree_writer import BtreeWriter
 from scoutfs.metadata.free_extents import AllocatorRoot, FreeExtents
 from scoutfs.metadata.search_log import SearchLog
+from scoutfs.metadata.shared_trees.group_commit import GroupCommit, OpenTransactions
+from scoutfs.metadata.shared_trees.items import KEY_MAX, srch_key
 from scoutfs.metadata.snapshot import Roots, Snapshot
 from scoutfs.metadata.writer import BlockWriter, RawBlock
 from scoutfs.server.requests import VolumeRequests
-from scoutfs.server.trees.group_commit import GroupCommit, OpenTransactions
-from scoutfs.server.trees.items import KEY_MAX, srch_key
 from scoutfs.server.trees.mounted_clients import RecordedNode
 from scoutfs.storage import Device
 from scoutfs.storage.creation import NewVolume, write_volume

@@ -30,9 +30,9 @@ from scoutfs.metadata.btree_freeing import free_blocks
 from scoutfs.metadata.btree_writer import BtreeWriter
 from scoutfs.metadata.free_extents import AllocatorRoot, FreeExtents, move_extents
 from scoutfs.metadata.merge import merge
+from scoutfs.metadata.shared_trees import allocator as server_allocator
+from scoutfs.metadata.shared_trees.volume import ServerVolume
 from scoutfs.metadata.writer import BlockWriter, RawBlock
-from scoutfs.server.trees import allocator as server_allocator
-from scoutfs.server.trees.volume import ServerVolume
 from scoutfs.storage import Device
 from scoutfs.storage.creation import NewVolume, write_volume
 from scoutfs.storage.volume import SUPER_OFFSET, read_super_block

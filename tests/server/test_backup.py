@@ -10,8 +10,8 @@ from scoutfs.format.backup import places
 from scoutfs.format.extent import Extent
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.metadata.block_lists import BlockList, read_first
-from scoutfs.server.trees.group_commit import OpenTransactions, QueuedChange
-from scoutfs.server.trees.volume import ServerVolume
+from scoutfs.metadata.shared_trees.group_commit import OpenTransactions, QueuedChange
+from scoutfs.metadata.shared_trees.volume import ServerVolume
 from scoutfs.server.trees.volume_options import resize
 from scoutfs.storage import Device, Volume
 from scoutfs.storage.backup import Backup

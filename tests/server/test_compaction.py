@@ -16,8 +16,8 @@ from scoutfs.metadata.allocator import ListAllocator
 from scoutfs.metadata.block_lists import ListHead
 from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.free_space import count_free
+from scoutfs.metadata.shared_trees import log_trees
 from scoutfs.metadata.writer import BlockWriter
-from scoutfs.server.trees import log_trees
 from tests.memory import Image
 from tests.server.mounts import GIB, Mount, Server, copied, new_images
 

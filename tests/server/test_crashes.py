@@ -8,8 +8,8 @@ import trio
 from trio.testing import MockClock
 
 from scoutfs.format.logs import LogTrees
+from scoutfs.metadata.shared_trees.log_trees import newest
 from scoutfs.server.trees import get_log_trees
-from scoutfs.server.trees.log_trees import newest
 from scoutfs.storage.volume import SUPER_OFFSET
 from tests.memory import Image
 from tests.server.mounts import Mount, Server, copied, new_images

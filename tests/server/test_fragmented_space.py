@@ -11,11 +11,11 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.extent import Extent
 from scoutfs.metadata.block_lists import BlockList
 from scoutfs.metadata.free_extents import FreeExtents
-from scoutfs.server.trees import client_space
-from scoutfs.server.trees.allocator import ServerAllocator
-from scoutfs.server.trees.log_trees import newest, store
-from scoutfs.server.trees.volume import ServerVolume
-from scoutfs.server.trees.watermarks import LISTED_EXTENTS, MOVED_EXTENTS, POOL_EXTENTS
+from scoutfs.metadata.shared_trees import client_space
+from scoutfs.metadata.shared_trees.allocator import ServerAllocator
+from scoutfs.metadata.shared_trees.log_trees import newest, store
+from scoutfs.metadata.shared_trees.volume import ServerVolume
+from scoutfs.metadata.shared_trees.watermarks import LISTED_EXTENTS, MOVED_EXTENTS, POOL_EXTENTS
 from tests.metadata.writing import Device, Pool
 from tests.server.mounts import GIB, Mount, Server, copied, new_images
 from tests.server.servers import fragment

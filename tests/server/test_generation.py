@@ -9,9 +9,9 @@ from trio.testing import MockClock
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.generation import Generation
 from scoutfs.format.superblock import SuperBlock
+from scoutfs.metadata.shared_trees.group_commit import OpenTransactions, QueuedChange
+from scoutfs.metadata.shared_trees.volume import ServerVolume
 from scoutfs.server.generations import STEP_INTERVAL, advance_generation
-from scoutfs.server.trees.group_commit import OpenTransactions, QueuedChange
-from scoutfs.server.trees.volume import ServerVolume
 from scoutfs.storage import Volume, VolumeError
 from scoutfs.storage.damaged import open_readable
 from scoutfs.storage.volume import is_earlier_metadata

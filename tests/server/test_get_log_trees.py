@@ -10,10 +10,10 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.extent import Extent
 from scoutfs.format.logs import LogTrees
 from scoutfs.format.net import Command
+from scoutfs.metadata.shared_trees.log_trees import is_finalized, newest
+from scoutfs.metadata.shared_trees.volume import ServerVolume
 from scoutfs.server.trees.get_log_trees import get_log_trees
 from scoutfs.server.trees.log_merge import read_status
-from scoutfs.server.trees.log_trees import is_finalized, newest
-from scoutfs.server.trees.volume import ServerVolume
 from tests.memory import Image
 from tests.server.mounts import GIB, Server, copied, new_images
 from tests.server.servers import index_key

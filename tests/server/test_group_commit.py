@@ -10,12 +10,18 @@ import pytest
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.metadata.blocks import StaleBlockError
+from scoutfs.metadata.shared_trees.group_commit import (
+    BlocksOfNode,
+    NotWritten,
+    OpenTransactions,
+    QueuedChange,
+    VolumeLost,
+)
+from scoutfs.metadata.shared_trees.items import Declined
+from scoutfs.metadata.shared_trees.log_trees import next_trees, open_transaction
+from scoutfs.metadata.shared_trees.volume import ServerVolume
 from scoutfs.server.requests import allocate_inodes
-from scoutfs.server.trees.group_commit import BlocksOfNode, NotWritten, OpenTransactions, QueuedChange, VolumeLost
-from scoutfs.server.trees.items import Declined
-from scoutfs.server.trees.log_trees import next_trees, open_transaction
 from scoutfs.server.trees.mounted_clients import RecordedNode, record, recorded_nodes
-from scoutfs.server.trees.volume import ServerVolume
 from scoutfs.storage.backup import Backup
 from scoutfs.storage.super_writes import STAGING_OFFSET
 from scoutfs.storage.volume import SUPER_OFFSET, Volume

@@ -11,9 +11,9 @@ from scoutfs.fsck.check import check_volume
 from scoutfs.fsck.kinds import Severity
 from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.btree import Root
+from scoutfs.metadata.shared_trees.log_trees import all_log_trees
 from scoutfs.metadata.snapshot import Roots, Snapshot
 from scoutfs.server.trees import get_log_trees
-from scoutfs.server.trees.log_trees import all_log_trees
 from scoutfs.server.trees.merge_splicing import free_merged
 from scoutfs.server.trees.mounted_clients import recorded_nodes
 from scoutfs.storage import Device

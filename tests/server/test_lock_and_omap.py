@@ -4,10 +4,10 @@ from scoutfs.files.store import inode_request
 from scoutfs.format.net import Command, Header, NetError
 from scoutfs.format.payloads import LockMode
 from scoutfs.locks.messages import LockMessage
+from scoutfs.metadata.shared_trees.volume import SequenceNumbers
 from scoutfs.network.framing import Frame
 from scoutfs.network.session import PeerRequest, Response, ServerSession
 from scoutfs.server.locks.lock_and_omap import LockAndOmapService
-from scoutfs.server.trees.volume import SequenceNumbers
 from tests.network.capture import Message, messages
 
 NULL, READ, WRITE, _ = LockMode

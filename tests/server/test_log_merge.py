@@ -18,14 +18,14 @@ from scoutfs.format.net import Command
 from scoutfs.metadata.btree import LAST_KEY, Btree, Root
 from scoutfs.metadata.btree_writer import BtreeWriter
 from scoutfs.metadata.free_space import count_free
+from scoutfs.metadata.shared_trees.log_trees import all_log_trees, next_trees, store
+from scoutfs.metadata.shared_trees.volume import ServerVolume
 from scoutfs.metadata.writer import RawBlock
 from scoutfs.server.trees import get_log_trees as transactions
 from scoutfs.server.trees.get_log_trees import Next, get_log_trees
 from scoutfs.server.trees.log_merge import STATUS_KEY, inputs, insert_range, ranges, read_status, start_merge
-from scoutfs.server.trees.log_trees import all_log_trees, next_trees, store
 from scoutfs.server.trees.merge_splicing import end_merge
 from scoutfs.server.trees.mounted_clients import forget
-from scoutfs.server.trees.volume import ServerVolume
 from tests.budget import budget, soak
 from tests.deadlines import until
 from tests.memory import Image

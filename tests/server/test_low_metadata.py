@@ -9,10 +9,10 @@ from scoutfs.format.extent import Extent
 from scoutfs.format.logs import LogTrees
 from scoutfs.format.net import Command
 from scoutfs.metadata.block_lists import BlockList, ListHead, ListNode
-from scoutfs.server.trees import allocator as server_allocator
+from scoutfs.metadata.shared_trees import allocator as server_allocator
+from scoutfs.metadata.shared_trees.client_space import Space
+from scoutfs.metadata.shared_trees.volume import ServerVolume
 from scoutfs.server.trees import get_log_trees
-from scoutfs.server.trees.client_space import Space
-from scoutfs.server.trees.volume import ServerVolume
 from tests.budget import budget, soak
 from tests.server.mounts import GIB, Server, new_images, on_one_device
 

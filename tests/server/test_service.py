@@ -13,13 +13,13 @@ from scoutfs.format.payloads import LockMode, NetCount
 from scoutfs.locks.messages import LockMessage
 from scoutfs.metadata.blocks import StaleBlockError
 from scoutfs.metadata.free_space import Statfs
+from scoutfs.metadata.shared_trees.volume import ServerVolume
 from scoutfs.network.framing import Frame
 from scoutfs.server import requests
 from scoutfs.server.fencing.client_recovery import FENCE_RETRY_INTERVAL, RECONNECT_TIMEOUT
 from scoutfs.server.locks.lock_and_omap import REVOKE_WARNING
 from scoutfs.server.service import RECLAIM_RETRY_INTERVAL
 from scoutfs.server.trees.mounted_clients import recorded_nodes
-from scoutfs.server.trees.volume import ServerVolume
 from tests.server.world import FAREWELL, FREE, FSID, TERM, serving
 
 # -- greeting ----------------------------------------------------------------------------------------------------------

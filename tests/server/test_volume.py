@@ -11,8 +11,8 @@ from scoutfs.format.block import LARGE_BLOCK_SIZE
 from scoutfs.format.extent import Extent
 from scoutfs.metadata.block_lists import NO_LIST, BlockList, ListHead, read_first
 from scoutfs.metadata.btree import Btree, Root, TreeItem
+from scoutfs.metadata.shared_trees.watermarks import KERNEL_MODULE_TARGETS
 from scoutfs.metadata.writer import NoBlocks
-from scoutfs.server.trees.watermarks import KERNEL_MODULE_TARGETS
 from scoutfs.storage.device import DeviceError
 from scoutfs.storage.volume import SUPER_OFFSET
 from tests.memory import Image

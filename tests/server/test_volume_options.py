@@ -10,7 +10,7 @@ from scoutfs.format.logs import LogTrees
 from scoutfs.format.net import Command
 from scoutfs.format.payloads import NetResizeDevices
 from scoutfs.format.superblock import EXCLUDES_MODULE, SuperBlock, VolumeOptions
-from scoutfs.server.trees.data_zones import zone_words, zones_for
+from scoutfs.metadata.shared_trees.data_zones import zone_words, zones_for
 from tests.memory import Image
 from tests.server.mounts import GIB, Mount, Server, copied, new_images
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from scoutfs.metadata.allocator import reserved_blocks
-from scoutfs.server.trees.watermarks import KERNEL_MODULE_TARGETS, AllocatorWatermarks
+from scoutfs.metadata.shared_trees.watermarks import KERNEL_MODULE_TARGETS, AllocatorWatermarks
 
 GIB_META, GIB_DATA = 1 << 14, 1 << 18
 

@@ -16,6 +16,7 @@ from scoutfs.format.net import GreetingFlag
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.metadata.btree import Root
 from scoutfs.metadata.free_space import Statfs
+from scoutfs.metadata.shared_trees.group_commit import GroupCommit, OpenTransactions
 from scoutfs.metadata.snapshot import Roots
 from scoutfs.network.connection import Connected, Connection
 from scoutfs.network.framing import Side
@@ -25,7 +26,6 @@ from scoutfs.server.fencing.client_recovery import Surroundings
 from scoutfs.server.fencing.eviction import Limits
 from scoutfs.server.membership import MembersHandler
 from scoutfs.server.service import Service
-from scoutfs.server.trees.group_commit import GroupCommit, OpenTransactions
 from scoutfs.server.trees.mounted_clients import RecordedNode, record, recorded_nodes
 from scoutfs.storage.volume import Volume
 from tests.network.peer import Peer

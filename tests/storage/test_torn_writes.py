@@ -12,9 +12,9 @@ from scoutfs.format.fence_records import RECORDS_BLKNO
 from scoutfs.format.mark import Doubt, LeaseTerms, Mark
 from scoutfs.format.quorum import Event, QuorumBlock, QuorumConfig, SlotAddress, config_to_struct
 from scoutfs.format.superblock import SuperBlock
+from scoutfs.metadata.shared_trees.allocator import ServerAllocator
+from scoutfs.metadata.shared_trees.group_commit import OpenTransactions
 from scoutfs.repair import transaction
-from scoutfs.server.trees.allocator import ServerAllocator
-from scoutfs.server.trees.group_commit import OpenTransactions
 from scoutfs.storage import Device, Volume, VolumeError, read_super_block
 from scoutfs.storage.backup import Backup
 from scoutfs.storage.confirmations import confirm, confirmed

@@ -10,11 +10,11 @@ import trio
 from scoutfs.client.background.worker import Background
 from scoutfs.client.connection.client import Client
 from scoutfs.client.volume.volume_client import VolumeClient
+from scoutfs.metadata.shared_trees.group_commit import GroupCommit
 from scoutfs.mount.session import setup, wiring
 from scoutfs.mount.session.node import Node
 from scoutfs.server.lifecycle import ServerRun
 from scoutfs.server.service import Service
-from scoutfs.server.trees.group_commit import GroupCommit
 from tests.world.scheduler import Scheduler, WaitQueue
 
 PATIENCE = 300.0

@@ -4,9 +4,9 @@ import errno
 
 import pytest
 
+from scoutfs.metadata.shared_trees.group_commit import OpenTransactions
 from scoutfs.quorum.leaders import with_nodes_ended
 from scoutfs.server import lifecycle
-from scoutfs.server.trees.group_commit import OpenTransactions
 from tests.mount.requests import Failed
 from tests.world import steps
 from tests.world.storage import META

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from scoutfs.client.volume.volume_client import VolumeClient
-from scoutfs.server.trees.group_commit import OpenTransactions, QueuedChange
+from scoutfs.metadata.shared_trees.group_commit import OpenTransactions, QueuedChange
 from tests.server.servers import fragment
 from tests.world import steps
 from tests.world.machine import Machine

@@ -24,11 +24,11 @@ from scoutfs.format import intent_log as log_format
 from scoutfs.format.intent_log import LogArea
 from scoutfs.format.net import Command
 from scoutfs.member.orders import Order, Verb
-from scoutfs.server.trees import replay as replay_module
-from scoutfs.server.trees.items import Declined
-from scoutfs.server.trees.log_trees import commit_transaction, newest
-from scoutfs.server.trees.replay import replay
-from scoutfs.server.trees.replay_view import replay_in_memory
+from scoutfs.metadata.shared_trees import replay as replay_module
+from scoutfs.metadata.shared_trees.items import Declined
+from scoutfs.metadata.shared_trees.log_trees import commit_transaction, newest
+from scoutfs.metadata.shared_trees.replay import replay
+from scoutfs.metadata.shared_trees.replay_view import replay_in_memory
 from scoutfs.storage.volume import Volume, read_super_block
 from tests.mount.requests import Failed
 from tests.world.clients import grow

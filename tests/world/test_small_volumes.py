@@ -11,8 +11,8 @@ from scoutfs.files.caller import ROOT
 from scoutfs.files.errors import NoSpace
 from scoutfs.metadata.capacity import available_blocks, usable_blocks
 from scoutfs.metadata.free_space import read_statfs
-from scoutfs.server.trees import client_space
-from scoutfs.server.trees.watermarks import AllocatorWatermarks
+from scoutfs.metadata.shared_trees import client_space
+from scoutfs.metadata.shared_trees.watermarks import AllocatorWatermarks
 from scoutfs.storage.creation import single_device_split
 from tests.budget import budget, soak
 from tests.client.test_many_nodes import GIB, fill_volume

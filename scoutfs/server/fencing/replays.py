@@ -10,8 +10,8 @@ from scoutfs.advice import discard_log_advice
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.requests import FenceRequests, FenceView
 from scoutfs.log import Log, RepeatFilter
-from scoutfs.server.trees.group_commit import GroupCommit
-from scoutfs.server.trees.replay import confine, discard, replay
+from scoutfs.metadata.shared_trees.group_commit import GroupCommit
+from scoutfs.metadata.shared_trees.replay import confine, discard, replay
 
 RETRY_INTERVAL = 10.0
 """Seconds until a failed replay is tried again."""

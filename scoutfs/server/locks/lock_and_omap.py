@@ -15,12 +15,12 @@ from scoutfs.format.file_locks import FileLockMessage, parse_messages
 from scoutfs.format.keys import Key
 from scoutfs.format.net import Command, GreetingFlag
 from scoutfs.locks.messages import LockMessage, parse_recovered
+from scoutfs.metadata.shared_trees.volume import SequenceNumbers
 from scoutfs.network.session import PeerRequest, Response, ServerSession, SessionError
 from scoutfs.server.locks import lock_server
 from scoutfs.server.locks import open_ino_map as omap
 from scoutfs.server.locks.lock_server import LockServer
 from scoutfs.server.locks.open_ino_map import OpenInoMaps
-from scoutfs.server.trees.volume import SequenceNumbers
 
 REVOKE_WARNING = 10.0
 """Seconds that a node may hold on to a revoked lock before the server logs a warning."""

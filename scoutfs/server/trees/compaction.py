@@ -8,9 +8,9 @@ from typing import Any
 from scoutfs.format.keys import Key, SrchType
 from scoutfs.format.srch import COMPACT_FILES, SrchCompact, SrchCompactFlag, SrchFile
 from scoutfs.metadata.btree import TreeItem
-from scoutfs.server.trees.client_space import Lists, give_metadata, take_back_lists
-from scoutfs.server.trees.items import KEY_MAX, Declined, parsed, srch_key
-from scoutfs.server.trees.volume import ServerVolume
+from scoutfs.metadata.shared_trees.client_space import Lists, give_metadata, take_back_lists
+from scoutfs.metadata.shared_trees.items import KEY_MAX, Declined, parsed, srch_key
+from scoutfs.metadata.shared_trees.volume import ServerVolume
 
 _NOTHING = bytes(SrchCompact.sizeof())
 

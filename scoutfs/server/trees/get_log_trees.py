@@ -12,12 +12,9 @@ from typing import Any
 from scoutfs.format.alloc import AllocFlag
 from scoutfs.format.logs import LogTrees
 from scoutfs.metadata.btree import Root
-from scoutfs.metadata.writer import NoBlocks
-from scoutfs.server.trees.client_space import log_leaves
-from scoutfs.server.trees.data_recall import holders, kept_blocks
-from scoutfs.server.trees.items import Declined
-from scoutfs.server.trees.log_merge import read_status, start_merge
-from scoutfs.server.trees.log_trees import (
+from scoutfs.metadata.shared_trees.client_space import log_leaves
+from scoutfs.metadata.shared_trees.items import Declined
+from scoutfs.metadata.shared_trees.log_trees import (
     all_log_trees,
     finalize,
     is_finalized,
@@ -25,8 +22,11 @@ from scoutfs.server.trees.log_trees import (
     next_trees,
     open_transaction,
 )
+from scoutfs.metadata.shared_trees.volume import ServerVolume
+from scoutfs.metadata.writer import NoBlocks
+from scoutfs.server.trees.data_recall import holders, kept_blocks
+from scoutfs.server.trees.log_merge import read_status, start_merge
 from scoutfs.server.trees.mounted_clients import is_member, is_recorded
-from scoutfs.server.trees.volume import ServerVolume
 
 LEVELS_OF_LARGE_TREE = 2
 """Maximum height of a log tree.  A taller tree is finalized and merged."""

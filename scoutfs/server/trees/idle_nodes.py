@@ -1,8 +1,8 @@
 """The rule for when a node without changes has to commit anyway (spec 07 §3.9)."""
 
+from scoutfs.metadata.shared_trees.log_trees import all_log_trees, is_open
+from scoutfs.metadata.shared_trees.volume import ServerVolume
 from scoutfs.server.trees.get_log_trees import is_merge_due
-from scoutfs.server.trees.log_trees import all_log_trees, is_open
-from scoutfs.server.trees.volume import ServerVolume
 
 RENEWAL_INTERVAL = 10.0
 """Age in seconds by which a transaction that holds others back is renewed, as if its node committed periodically."""

@@ -5,10 +5,10 @@ from typing import Any
 
 from scoutfs.format.extent import Extent
 from scoutfs.format.payloads import LENT_EXTENTS_MAX, NetLoan
-from scoutfs.server.trees.client_space import Space
-from scoutfs.server.trees.items import Declined
-from scoutfs.server.trees.log_trees import is_finalized, is_open, newest, store
-from scoutfs.server.trees.volume import ServerVolume
+from scoutfs.metadata.shared_trees.client_space import Space
+from scoutfs.metadata.shared_trees.items import Declined
+from scoutfs.metadata.shared_trees.log_trees import is_finalized, is_open, newest, store
+from scoutfs.metadata.shared_trees.volume import ServerVolume
 
 SEARCHED_MAX = 1024
 """Maximum number of free extents that one request examines."""

@@ -9,11 +9,11 @@ import trio
 
 from scoutfs.format.payloads import NetCommitLogs
 from scoutfs.metadata.intent_log import find_log, has_records
+from scoutfs.metadata.shared_trees.group_commit import GroupCommit
+from scoutfs.metadata.shared_trees.items import Declined
+from scoutfs.metadata.shared_trees.log_trees import all_log_trees, is_finalized, is_open
+from scoutfs.metadata.shared_trees.volume import ServerVolume
 from scoutfs.server.trees import idle_nodes
-from scoutfs.server.trees.group_commit import GroupCommit
-from scoutfs.server.trees.items import Declined
-from scoutfs.server.trees.log_trees import all_log_trees, is_finalized, is_open
-from scoutfs.server.trees.volume import ServerVolume
 
 _FIRST_PAUSE = 0.002
 _LONGEST_PAUSE = 0.1

@@ -19,11 +19,11 @@ from scoutfs.format.logs import (
 )
 from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY, Btree, Root, after, before
 from scoutfs.metadata.btree_writer import ItemExists
-from scoutfs.server.trees.client_space import Lists, give_metadata, take_back_lists
-from scoutfs.server.trees.items import Declined, merge_key, parsed, range_key, stored_key, zone_bounds
-from scoutfs.server.trees.log_trees import all_log_trees, is_finalized
-from scoutfs.server.trees.volume import ServerVolume
-from scoutfs.server.trees.watermarks import PARTS_MAX
+from scoutfs.metadata.shared_trees.client_space import Lists, give_metadata, take_back_lists
+from scoutfs.metadata.shared_trees.items import Declined, merge_key, parsed, range_key, stored_key, zone_bounds
+from scoutfs.metadata.shared_trees.log_trees import all_log_trees, is_finalized
+from scoutfs.metadata.shared_trees.volume import ServerVolume
+from scoutfs.metadata.shared_trees.watermarks import PARTS_MAX
 
 STATUS_KEY = merge_key(Zone.LOG_MERGE_STATUS)
 

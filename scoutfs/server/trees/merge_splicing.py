@@ -11,8 +11,11 @@ from scoutfs.format.keys import Zone, sort_form
 from scoutfs.format.logs import LogMergeComplete, LogMergeFreeing, MergeCompleteFlag
 from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY, Root
 from scoutfs.metadata.btree_freeing import free_blocks
-from scoutfs.server.trees.client_space import Lists
-from scoutfs.server.trees.items import Declined, log_trees_key, merge_key, parsed, stored_key, zone_bounds
+from scoutfs.metadata.shared_trees.client_space import Lists
+from scoutfs.metadata.shared_trees.items import Declined, log_trees_key, merge_key, parsed, stored_key, zone_bounds
+from scoutfs.metadata.shared_trees.log_trees import newest_of_each, next_trees, store
+from scoutfs.metadata.shared_trees.volume import ServerVolume
+from scoutfs.metadata.shared_trees.watermarks import PARTS_MAX
 from scoutfs.server.trees.log_merge import (
     STATUS_KEY,
     inputs,
@@ -23,10 +26,7 @@ from scoutfs.server.trees.log_merge import (
     request_of,
     store_status,
 )
-from scoutfs.server.trees.log_trees import newest_of_each, next_trees, store
 from scoutfs.server.trees.mounted_clients import is_recorded
-from scoutfs.server.trees.volume import ServerVolume
-from scoutfs.server.trees.watermarks import PARTS_MAX
 
 FREE_BUDGET = 62
 """Maximum number of blocks freed from a merged log tree between updates of its progress item."""

@@ -7,8 +7,8 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.keys import Key
 from scoutfs.format.quorum import MountedClient, MountedClientFlag, SlotAddress, address_from_struct, address_to_struct
 from scoutfs.format.superblock import HAS_KEY
-from scoutfs.server.trees.items import mounted_client_key, parsed
-from scoutfs.server.trees.volume import ServerVolume
+from scoutfs.metadata.shared_trees.items import mounted_client_key, parsed
+from scoutfs.metadata.shared_trees.volume import ServerVolume
 
 
 class RecordedNode(NamedTuple):

@@ -7,8 +7,8 @@ from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE
 from scoutfs.format.extent import Extent
 from scoutfs.format.logs import MAX_ZONES
 from scoutfs.format.superblock import VolumeOptions
-from scoutfs.server.trees.items import Declined
-from scoutfs.server.trees.volume import ServerVolume
+from scoutfs.metadata.shared_trees.items import Declined
+from scoutfs.metadata.shared_trees.volume import ServerVolume
 from scoutfs.storage.identity import intact_super_block
 
 ZONE_BLOCKS_MIN = 1 << 20

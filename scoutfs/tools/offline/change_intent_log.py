@@ -12,7 +12,7 @@ from scoutfs.format.superblock import INTENT_LOG, SuperBlock
 from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.btree import Btree, Root
 from scoutfs.metadata.log_trees import wrong_size
-from scoutfs.server.trees.log_trees import is_finalized, is_open
+from scoutfs.metadata.shared_trees.log_trees import is_finalized, is_open
 from scoutfs.storage import Device, SystemIO, read_quorum_block
 from scoutfs.storage.super_writes import write_super_block
 from scoutfs.tools.offline.contents import identify_for_writing

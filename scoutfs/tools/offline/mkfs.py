@@ -20,7 +20,7 @@ from scoutfs.host.sizes import size_text
 from scoutfs.host.standard_streams import open_missing_streams
 from scoutfs.keys.volume_keys import new_record
 from scoutfs.metadata.capacity import files_in, total_blocks_for, usable_blocks
-from scoutfs.server.trees.watermarks import AllocatorWatermarks
+from scoutfs.metadata.shared_trees.watermarks import AllocatorWatermarks
 from scoutfs.storage import Device, DeviceError, Sharing, SystemIO
 from scoutfs.storage.creation import (
     DATA_BLOCKS_MIN,

@@ -10,10 +10,10 @@ from typing import Any
 from scoutfs.format.keys import SrchType
 from scoutfs.format.logs import LogTrees, LogTreesFlag
 from scoutfs.format.srch import LOG_BLOCK_LIMIT, SrchFile
-from scoutfs.server.trees.client_space import Space, zones_of
-from scoutfs.server.trees.data_zones import zone_words, zones_for
-from scoutfs.server.trees.items import KEY_MAX, Declined, log_trees_key, parsed, srch_key
-from scoutfs.server.trees.volume import SEQ_MAX, ServerVolume
+from scoutfs.metadata.shared_trees.client_space import Space, zones_of
+from scoutfs.metadata.shared_trees.data_zones import zone_words, zones_for
+from scoutfs.metadata.shared_trees.items import KEY_MAX, Declined, log_trees_key, parsed, srch_key
+from scoutfs.metadata.shared_trees.volume import SEQ_MAX, ServerVolume
 
 _NO_ZONES = zone_words(0)
 

@@ -15,10 +15,10 @@ from scoutfs.metadata.btree import Root
 from scoutfs.metadata.capacity import available_blocks
 from scoutfs.metadata.free_extents import NO_ZONES, AllocatorRoot, FreeExtents, Moved, Stop, Zones, move_extents
 from scoutfs.metadata.free_space import count_free
+from scoutfs.metadata.shared_trees.items import parsed
+from scoutfs.metadata.shared_trees.volume import ServerVolume
+from scoutfs.metadata.shared_trees.watermarks import FULL_META_BLOCKS, MOVED_EXTENTS, POOL_EXTENTS
 from scoutfs.metadata.writer import NoBlocks
-from scoutfs.server.trees.items import parsed
-from scoutfs.server.trees.volume import ServerVolume
-from scoutfs.server.trees.watermarks import FULL_META_BLOCKS, MOVED_EXTENTS, POOL_EXTENTS
 
 _BLOCKS_PER_LEAF = 3
 """Upper bound on the blocks that `AllocatorWatermarks.client_refill` adds to a list for each leaf."""

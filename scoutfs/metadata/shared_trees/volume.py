@@ -16,10 +16,10 @@ from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.btree import Root
 from scoutfs.metadata.btree_writer import BtreeWriter
 from scoutfs.metadata.free_extents import AllocatorRoot, FreeExtents
+from scoutfs.metadata.shared_trees.allocator import ServerAllocator
+from scoutfs.metadata.shared_trees.backup import BackupWriter
+from scoutfs.metadata.shared_trees.watermarks import KERNEL_MODULE_TARGETS, AllocatorWatermarks
 from scoutfs.metadata.writer import BlockWriter
-from scoutfs.server.trees.allocator import ServerAllocator
-from scoutfs.server.trees.backup import BackupWriter
-from scoutfs.server.trees.watermarks import KERNEL_MODULE_TARGETS, AllocatorWatermarks
 from scoutfs.storage.super_writes import stage
 from scoutfs.storage.volume import SUPER_OFFSET
 

@@ -15,10 +15,10 @@ from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.btree import Btree, Root
 from scoutfs.metadata.intent_log import find_log, read_log
 from scoutfs.metadata.log_trees import wrong_size
+from scoutfs.metadata.shared_trees.group_commit import OpenTransactions, QueuedChange
+from scoutfs.metadata.shared_trees.log_trees import is_finalized, is_open
+from scoutfs.metadata.shared_trees.replay import replay
 from scoutfs.metadata.writer import BlockWriter
-from scoutfs.server.trees.group_commit import OpenTransactions, QueuedChange
-from scoutfs.server.trees.log_trees import is_finalized, is_open
-from scoutfs.server.trees.replay import replay
 from scoutfs.storage.device import Device
 from scoutfs.storage.overlay import Draft
 from scoutfs.storage.super_writes import read_whole

@@ -21,9 +21,9 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.host.workers import run_in_thread
 from scoutfs.metadata.blocks import BlockReader, DamagedBlock, StaleBlockError
-from scoutfs.server.trees.items import Declined
-from scoutfs.server.trees.volume import SequenceNumbers, ServerVolume
-from scoutfs.server.trees.watermarks import AllocatorWatermarks
+from scoutfs.metadata.shared_trees.items import Declined
+from scoutfs.metadata.shared_trees.volume import SequenceNumbers, ServerVolume
+from scoutfs.metadata.shared_trees.watermarks import AllocatorWatermarks
 from scoutfs.storage.device import DeviceError
 from scoutfs.storage.volume import Volume, probe_writes
 

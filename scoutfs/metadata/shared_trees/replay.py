@@ -6,7 +6,7 @@ from scoutfs.format.block import SMALL_BLOCK_SIZE
 from scoutfs.format.logs import LogTrees
 from scoutfs.locks.logged import logged_locks
 from scoutfs.metadata.intent_log import find_log, prepare_commit, read_log
-from scoutfs.server.trees.log_trees import (
+from scoutfs.metadata.shared_trees.log_trees import (
     commit_transaction,
     is_finalized,
     is_open,
@@ -14,7 +14,7 @@ from scoutfs.server.trees.log_trees import (
     revoke_transaction,
     store,
 )
-from scoutfs.server.trees.volume import ServerVolume
+from scoutfs.metadata.shared_trees.volume import ServerVolume
 
 
 def replay(volume: ServerVolume, rid: int, *, accepts_loss: bool = False) -> int:

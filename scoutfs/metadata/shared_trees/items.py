@@ -8,7 +8,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.keys import Key, SrchType, Zone
 from scoutfs.metadata.btree import TreeItem
 from scoutfs.metadata.log_trees import wrong_size
-from scoutfs.server.trees.volume import ServerVolume
+from scoutfs.metadata.shared_trees.volume import ServerVolume
 
 KEY_MAX = Key.ONES.first
 

@@ -19,8 +19,8 @@ from scoutfs.metadata.allocator import ListAllocator, empty_list, fill_list, has
 from scoutfs.metadata.block_lists import NO_LIST, BlockList, ListHead, read_first, read_node
 from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.metadata.free_extents import AllocatorRoot, FreeExtents
+from scoutfs.metadata.shared_trees.watermarks import LISTED_EXTENTS, AllocatorWatermarks
 from scoutfs.metadata.writer import BlockWriter, NoBlocks
-from scoutfs.server.trees.watermarks import LISTED_EXTENTS, AllocatorWatermarks
 
 _FEW = 64
 
