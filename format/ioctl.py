@@ -7,7 +7,6 @@ entries unless the request says otherwise.
 import struct
 from collections.abc import Collection, Iterable, Mapping
 from functools import cache
-from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from construct import Array, Bytes, Int8ul, Int16ul, Int32sl, Int32ul, Int64sl, Int64ul, Padding
@@ -78,7 +77,7 @@ _SEQS = "meta_seq data_seq data_version online_blocks offline_blocks"
 _TIMES = ("ctime_sec" / Int64ul, "ctime_nsec" / Int32ul, "crtime_nsec" / Int32ul, "crtime_sec" / Int64ul)
 _ATTR_X = (*_u64(f"mask flags {_SEQS}"), *_TIMES, *_u64("size retention project_id"))
 
-ATTRIBUTE_ENDS: Mapping[str, int] = MappingProxyType(
+ATTRIBUTE_ENDS: Mapping[str, int] = frozendict(
     dict(zip(f"{_SEQS} ctime crtime size retention project_id".split(), (24, 32, 40, 48, 56, 68, 80, 88, 96, 104)))
 )
 """The inode attributes in the order of their bits in `mask`, each with its end offset in the argument."""

@@ -8,7 +8,7 @@ import gc
 import os
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.host.mount_table import FUSE_TYPES, mounted_at
@@ -18,6 +18,12 @@ from scoutfs.mount.host.daemonize import ExitCode, ForegroundReadiness, Readines
 from scoutfs.mount.options import MountFlag, MountOptions, parse_options, split_options
 from scoutfs.tools.arguments import output_lost
 from scoutfs.tools.parser import CommandParser
+lazy from scoutfs.mount.commands.kernel_module import TYPE, is_of_module, run_without_helper
+lazy from scoutfs.mount.commands.remount import remount
+lazy from scoutfs.mount.commands.requirements import CannotMount, check_installation
+lazy from scoutfs.mount.host.malloc import reuse_freed_memory
+lazy from scoutfs.mount.session.preflight import MountRequest
+lazy from scoutfs.mount.session.setup import run_mount
 
 PROGRAM = "mount.scoutfs"
 
@@ -76,18 +82,13 @@ def main(argv: Sequence[str] | None = None) -> int:
         output_lost(PROGRAM, error)
         return ExitCode.USAGE
     try:
-        if "remount" in split_options(line.options):
-            from scoutfs.mount.commands.kernel_module import TYPE, is_of_module, run_without_helper
-
-            if is_of_module(mounted_at(os.path.realpath(line.directory))):
-                flags = ["-f"] if line.fake else []
-                return run_without_helper(
-                    "mount", *flags, "-t", TYPE, "-o", line.options, "--", line.source, line.directory
-                )
+        if "remount" in split_options(line.options) and is_of_module(mounted_at(os.path.realpath(line.directory))):
+            flags = ["-f"] if line.fake else []
+            return run_without_helper(
+                "mount", *flags, "-t", TYPE, "-o", line.options, "--", line.source, line.directory
+            )
         options = parse_options(line.options, sloppy=line.sloppy)
         if options.flags & MountFlag.REMOUNT:
-            from scoutfs.mount.commands.remount import remount
-
             remount(line.directory, line.options, options, fake=line.fake)
             return ExitCode.SUCCESS
     except ScoutfsError as error:
@@ -136,21 +137,13 @@ def _mount(line: CommandLine, options: MountOptions) -> int:
         return ExitCode.FAILURE
 
     def run(readiness: Readiness) -> int:
-        # Only the child needs these modules.  Importing them creates no garbage, so pause the collector to save time.
+        # The check imports the code of the mount.  That creates no garbage, so pause the collector to save time.
         gc.disable()
-        from dataclasses import replace
-
-        from scoutfs.mount.commands.requirements import CannotMount, check_installation
-
         try:
             check_installation()
         except CannotMount as error:
             readiness.failed(ExitCode.SYSTEM, str(error))
             return ExitCode.SYSTEM
-        from scoutfs.mount.host.malloc import reuse_freed_memory
-        from scoutfs.mount.session.preflight import MountRequest
-        from scoutfs.mount.session.setup import run_mount
-
         gc.enable()
         if not options.norecovery:
             reuse_freed_memory()  # before the first thread, which would get an arena of its own

@@ -8,7 +8,6 @@ import socket
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from scoutfs.advice import forced_unmount_advice
 from scoutfs.errors import ScoutfsError
@@ -18,9 +17,9 @@ from scoutfs.host.mount_table import MountEntry, mount_table, mounted_at
 from scoutfs.host.sockets import connected_socket
 from scoutfs.host.waiting import await_readable, within
 from scoutfs.mount.host import syscalls
-
-if TYPE_CHECKING:
-    from scoutfs.fencing.registration import NodeRecord
+lazy from scoutfs.fencing.registration import HostIdentity, NodeRecord, Process, live_mounts
+lazy from scoutfs.host.paths import mount_name, mounts_directory, run_directory
+lazy from scoutfs.mount.session import rundir
 
 ANSWER_TIMEOUT = 5.0
 """Seconds to wait for a reply from the mount process."""
@@ -79,9 +78,6 @@ class MountProcess:
     @classmethod
     def of(cls, record: NodeRecord) -> MountProcess:
         """Find a node's processes from its registration record, which works even after the directory is detached."""
-        from scoutfs.host.paths import mount_name, run_directory
-        from scoutfs.mount.session import rundir
-
         link = run_directory() / mount_name(record.fsid, record.rid)
         return cls(rundir.socket_path(link), _pids_of(record))
 
@@ -139,9 +135,6 @@ def registered(target: str) -> list[NodeRecord]:
 
 def live_records(wanted: Callable[[NodeRecord], bool]) -> list[NodeRecord]:
     """Return the registration records that satisfy `wanted`, among the running nodes in this mount namespace."""
-    from scoutfs.fencing.registration import HostIdentity, live_mounts
-    from scoutfs.host.paths import mounts_directory
-
     records = live_mounts(mounts_directory(), HostIdentity.current().boot_id)
     return [
         record for record in records if wanted(record) and any(map(syscalls.shares_mount_namespace, _pids_of(record)))
@@ -149,8 +142,6 @@ def live_records(wanted: Callable[[NodeRecord], bool]) -> list[NodeRecord]:
 
 
 def _pids_of(record: NodeRecord) -> list[int]:
-    from scoutfs.fencing.registration import Process
-
     return [process.pid for process in record.processes if Process.of(process.pid) == process]
 
 

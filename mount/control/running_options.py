@@ -5,7 +5,6 @@ import errno
 import logging
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from types import MappingProxyType
 
 from scoutfs.log import Log
 from scoutfs.mount.options import COMPACT_DELAY, NUMBERS, MountOptions, NumberOption, OptionError, option_string
@@ -39,7 +38,7 @@ class RunningOptions:
     @property
     def current(self) -> MountOptions:
         """All options, with the current values of the numeric ones."""
-        return replace(self.given, numbers=MappingProxyType({name: self._values[name] for name in NUMBERS}))
+        return replace(self.given, numbers=frozendict({name: self._values[name] for name in NUMBERS}))
 
     @property
     def text(self) -> str:

@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cached_property
-from itertools import count, islice
+from itertools import batched, count, islice
 from weakref import WeakValueDictionary
 
 import trio
@@ -177,9 +177,7 @@ class Notifications:
 
     def prune_inodes(self, inos: Iterable[int]) -> None:
         """Drop unused inodes.  Call this in a thread of its own."""
-        numbers = list(map(node_of, inos))
-        for at in range(0, len(numbers), _PRUNE_BATCH):
-            batch = numbers[at : at + _PRUNE_BATCH]
+        for batch in batched(list(map(node_of, inos)), _PRUNE_BATCH, strict=False):
             self._send(_CODE_PRUNE, _PRUNE.pack(len(batch), 0, 0) + struct.pack(f"<{len(batch)}Q", *batch))
 
     def _send(self, code: int, payload: bytes) -> int:

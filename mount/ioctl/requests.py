@@ -4,7 +4,6 @@ import errno
 import os
 from collections.abc import Awaitable, Callable
 from functools import partial
-from types import MappingProxyType
 from typing import NamedTuple
 
 from scoutfs.errors import ScoutfsError
@@ -120,7 +119,7 @@ _CHANGING_OTHERS = frozenset(
     )
 )
 """The ioctls that change something other than the open file, so that their handlers do not look at its mount."""
-_ROWS = MappingProxyType({row.ioctl.number: row for row in _TABLE})
+_ROWS = frozendict({row.ioctl.number: row for row in _TABLE})
 
 
 def handlers(mount: IoctlNodeParts, callers: Callers) -> dict[int, Ioctl]:

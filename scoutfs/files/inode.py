@@ -5,7 +5,6 @@ import stat
 import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Mapping
-from types import MappingProxyType
 from typing import TYPE_CHECKING, NamedTuple, Union
 
 from scoutfs.errors import ScoutfsError
@@ -190,7 +189,7 @@ def _ino_of(key: bytes) -> int:
     return key_fields(key)[1]
 
 
-_TYPES: Mapping[int, str] = MappingProxyType(
+_TYPES: Mapping[int, str] = frozendict(
     {
         stat.S_IFIFO: "fifo",
         stat.S_IFCHR: "character device",

@@ -4,7 +4,6 @@ import re
 import struct
 from collections.abc import Iterator
 from functools import lru_cache
-from types import MappingProxyType
 from typing import NamedTuple
 
 from scoutfs.files.errors import Refused
@@ -101,13 +100,11 @@ def decode_rule(value: bytes) -> Rule:
 FORM = "PRIO VALUE,SOURCE,SELECT VALUE,SOURCE,SELECT VALUE,SOURCE,SELECT OP LIMIT FLAGS"
 """Format of a rule as text."""
 
-_SOURCES = MappingProxyType(
-    {"L": QuotaSource.LITERAL, "P": QuotaSource.PROJ, "U": QuotaSource.UID, "G": QuotaSource.GID}
-)
+_SOURCES = frozendict({"L": QuotaSource.LITERAL, "P": QuotaSource.PROJ, "U": QuotaSource.UID, "G": QuotaSource.GID})
 
-_LETTERS = MappingProxyType({source: letter for letter, source in _SOURCES.items()})
+_LETTERS = frozendict({source: letter for letter, source in _SOURCES.items()})
 
-_OPS = MappingProxyType({"I": QuotaOp.INODE, "D": QuotaOp.DATA})
+_OPS = frozendict({"I": QuotaOp.INODE, "D": QuotaOp.DATA})
 
 _NUMBER = "([0-9]{1,20})"
 

@@ -5,6 +5,7 @@ import copy
 from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.metadata.damaged import Report
 from scoutfs.storage.volume import Volume
+lazy from scoutfs.metadata.shared_trees.replay_view import replay_in_memory
 
 _WHAT_TO_DO = (
     "'scoutfs cp -r [-m META] DEVICE / TARGET' copies everything else; if no host has the volume mounted,"
@@ -21,9 +22,6 @@ def with_logs_replayed(volume: Volume, report: Report | None) -> Volume:
     """
     if not volume.super.may_have_records:
         return volume
-    # Other volumes need none of the server's code, which takes long to import.
-    from scoutfs.metadata.shared_trees.replay_view import replay_in_memory
-
     try:
         replayed = replay_in_memory(volume.meta)
         view = copy.copy(volume)

@@ -3,7 +3,6 @@
 import errno
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field
-from types import MappingProxyType
 from typing import Any
 
 from scoutfs.errors import ScoutfsError
@@ -128,7 +127,7 @@ def check_volume(
         report = Report()
         super_block = superblock.read(meta, report)
         if super_block is None:
-            return Outcome(report, MappingProxyType({}), attempt)
+            return Outcome(report, frozendict(), attempt)
         try:
             check = _Check(meta, data, super_block, report, progress, stale)
             summary = check.run()
@@ -203,7 +202,7 @@ class _Check:
             "blocks_lost": lost,
         }
         self._details(lost)
-        return MappingProxyType(summary)
+        return frozendict(summary)
 
     @property
     def evidence(self) -> Evidence:

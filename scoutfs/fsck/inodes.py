@@ -3,7 +3,6 @@
 import stat
 import struct
 from collections.abc import Callable, Mapping
-from types import MappingProxyType
 from typing import ClassVar
 
 from scoutfs.files.inode import SIZE_MAX, Inode, decode_inode
@@ -42,7 +41,7 @@ _LEGAL_FLAGS = {
 }
 """The valid extent flags, keyed by whether the extent has device blocks (spec 06 §5.1)."""
 _COMMON_TYPES = frozenset({FsType.INODE, FsType.XATTR, FsType.LINK_BACKREF})
-_ITEM_TYPES = MappingProxyType(
+_ITEM_TYPES = frozendict(
     {
         stat.S_IFDIR: _COMMON_TYPES | {FsType.DIRENT, FsType.READDIR},
         stat.S_IFREG: _COMMON_TYPES | {FsType.DATA_EXTENT},
@@ -50,7 +49,7 @@ _ITEM_TYPES = MappingProxyType(
     }
 )
 """The types of items that an inode may have, by file type.  Other file types have only `_COMMON_TYPES`."""
-_ITEM_NAMES: Mapping[int, str] = MappingProxyType(
+_ITEM_NAMES: Mapping[int, str] = frozendict(
     {
         FsType.XATTR: "attributes",
         FsType.DIRENT: "entries",
@@ -257,7 +256,7 @@ class InodeItems:
             self._blocks["offline_blocks"] += extent.length
 
     # A table of bound methods would put each instance in a reference cycle, which only the garbage collector frees.
-    _TAKE: ClassVar[Mapping[int, Callable[[InodeItems, Key, bytes], None]]] = MappingProxyType(
+    _TAKE: ClassVar[Mapping[int, Callable[[InodeItems, Key, bytes], None]]] = frozendict(
         {
             FsType.INODE: _take_inode,
             FsType.XATTR: _take_xattr,

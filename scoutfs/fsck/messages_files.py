@@ -1,11 +1,10 @@
 """Messages for findings in inodes, directories, attributes and extents."""
 
 from collections.abc import Mapping
-from types import MappingProxyType
 
 from scoutfs.fsck.text import FindingText, error, note
 
-MESSAGES: Mapping[str, FindingText] = MappingProxyType(
+MESSAGES: Mapping[str, FindingText] = frozendict(
     {
         # Inodes
         "root-missing": error(

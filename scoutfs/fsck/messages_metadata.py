@@ -1,11 +1,10 @@
 """Messages for findings in superblocks, metadata blocks, trees and free space."""
 
 from collections.abc import Mapping
-from types import MappingProxyType
 
 from scoutfs.fsck.text import FindingText, error, note
 
-MESSAGES: Mapping[str, FindingText] = MappingProxyType(
+MESSAGES: Mapping[str, FindingText] = frozendict(
     {
         # Superblocks and quorum blocks
         "super-damaged": error(

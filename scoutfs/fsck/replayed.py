@@ -8,6 +8,7 @@ from scoutfs.fsck.check import Outcome, Progress, check_volume
 from scoutfs.fsck.kinds import Kind
 from scoutfs.fsck.report import Report
 from scoutfs.storage.device import Device
+lazy from scoutfs.metadata.shared_trees.replay_view import replay_in_memory
 
 
 def check_replayed(
@@ -21,9 +22,6 @@ def check_replayed(
     super_block = superblock.read(meta, Report())
     if super_block is None or not super_block.may_have_records:
         return check_volume(meta, data, progress=progress)
-    # Other volumes need none of the server's code, which takes long to import.
-    from scoutfs.metadata.shared_trees.replay_view import replay_in_memory
-
     replayed = replay_in_memory(meta)
     if not replayed.records and not replayed.losses:
         return check_volume(meta, data, progress=progress)

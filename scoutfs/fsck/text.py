@@ -3,7 +3,6 @@
 import stat
 from collections.abc import Callable, Mapping
 from enum import Enum
-from types import MappingProxyType
 from typing import NamedTuple
 
 from scoutfs.files.inode import file_type
@@ -41,7 +40,7 @@ def note(template: str, meaning: str) -> FindingText:
     return FindingText(Severity.NOTE, template, meaning)
 
 
-_FS_TEXT: Mapping[int, Callable[[Key], str]] = MappingProxyType(
+_FS_TEXT: Mapping[int, Callable[[Key], str]] = frozendict(
     {
         FsType.INODE: lambda key: f"inode {key.first}",
         FsType.XATTR: lambda key: f"part {key.fourth} of attribute {key.third} of inode {key.first}",
@@ -52,7 +51,7 @@ _FS_TEXT: Mapping[int, Callable[[Key], str]] = MappingProxyType(
         FsType.DATA_EXTENT: lambda key: f"the extent of inode {key.first} that ends at block {key.second}",
     }
 )
-_ZONE_TEXT: Mapping[int, Callable[[Key], str]] = MappingProxyType(
+_ZONE_TEXT: Mapping[int, Callable[[Key], str]] = frozendict(
     {
         Zone.INODE_INDEX: lambda key: f"inode {key.third} at {key.second} in the {index_name(key.type)} index",
         Zone.ORPHAN: lambda key: f"the orphan inode {key.second}",

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from types import MappingProxyType
 from typing import Any
 
 from scoutfs.format.block import BlockError, Magic, Ref
@@ -13,7 +12,7 @@ from scoutfs.fsck.blocks import Blocks
 from scoutfs.fsck.kinds import Kind
 from scoutfs.fsck.text import key_text
 
-_KINDS: Mapping[str, Kind] = MappingProxyType(
+_KINDS: Mapping[str, Kind] = frozendict(
     {
         "range": Kind.TREE_KEY_RANGE,
         "uniqueness": Kind.TREE_KEY_TWICE,
@@ -53,7 +52,7 @@ class TreeRules:
 
 FOREIGN = "foreign"
 
-_USED: Mapping[tuple[int, int], str] = MappingProxyType(
+_USED: Mapping[tuple[int, int], str] = frozendict(
     {
         (Zone.INODE_INDEX, InodeIndexType.META_SEQ): "second third",
         (Zone.INODE_INDEX, InodeIndexType.DATA_SEQ): "second third",
@@ -81,7 +80,7 @@ _USED: Mapping[tuple[int, int], str] = MappingProxyType(
     }
 )
 """The fields that each key type uses. The others must be zero, or lookups miss the item (spec 04 §1.4, 06 §1.1)."""
-_UNUSED = MappingProxyType(
+_UNUSED = frozendict(
     {
         (int(zone), int(type_)): tuple(
             Key._fields.index(name) for name in ("first", "second", "third", "fourth") if name not in used.split()

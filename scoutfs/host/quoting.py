@@ -3,12 +3,11 @@
 import re
 import sys
 from collections.abc import Callable, Iterator
-from types import MappingProxyType
 from typing import Any
 
 Quote = Callable[[bytes], bytes]
 
-_ESCAPES = MappingProxyType({7: "a", 8: "b", 9: "t", 10: "n", 11: "v", 12: "f", 13: "r"})
+_ESCAPES = frozendict({7: "a", 8: "b", 9: "t", 10: "n", 11: "v", 12: "f", 13: "r"})
 _PLAIN = re.compile(rb"[A-Za-z0-9%+,\-./:@_\]{}][A-Za-z0-9%+,\-./:@_\]{}#~]*")
 """Pattern for names that need no quoting in a shell."""
 _DOUBLE_QUOTED = re.compile(rb"[A-Za-z0-9 '%+,\-./:@_]*")

@@ -9,7 +9,6 @@ import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any, NamedTuple, Self
 
 from scoutfs.errors import ScoutfsError
@@ -26,7 +25,7 @@ REPORT_TIMEOUT = 3.0
 ROOM = abi.ENVELOPE_SIZE - abi.BUFFER_AT
 """Size in bytes of the result buffer in an envelope, the fixed-size ioctl argument that wraps another ioctl."""
 
-_REASONS = MappingProxyType(
+_REASONS = frozendict(
     {
         errno.EPERM: "this needs root, or the file is retained",
         errno.ESTALE: "the file has a different data version, or is not in use on this mount",

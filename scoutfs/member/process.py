@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, cast, get_args
+from typing import Any, Protocol, cast, get_args
 
 import trio
 
@@ -48,9 +48,7 @@ from scoutfs.storage.confirmations import is_confirmed
 from scoutfs.storage.reservations.reservations import NodeKey
 from scoutfs.storage.volume import Volume
 from scoutfs.waits import SAMPLE_INTERVAL, Waits, long_waits
-
-if TYPE_CHECKING:
-    from scoutfs.server.lifecycle import ServerInfo
+lazy from scoutfs.server.lifecycle import ServerInfo, ServerThread
 
 RESERVE_THREADS = 4
 """Worker threads that always exist: one for quorum blocks, one for a commit, and two that may wait for a fence."""
@@ -129,9 +127,6 @@ ServerFactory = Callable[[ServerSetup], MemberServer]
 
 def server_thread(setup: ServerSetup) -> MemberServer:
     """Create the real server, which runs in its own thread."""
-    # Imported here, because only the member process needs the server.
-    from scoutfs.server.lifecycle import ServerThread
-
     return ServerThread(
         setup.volume,
         setup.config,

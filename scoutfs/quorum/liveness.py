@@ -1,7 +1,6 @@
 """Liveness tracking: the current leader's lease, and the members that cannot reach our server.  Pure."""
 
 from collections.abc import Iterable, Mapping
-from types import MappingProxyType
 from typing import NamedTuple
 
 from scoutfs.quorum.candidacy import NO_SLOT
@@ -64,7 +63,7 @@ class UnreachableMembers(NamedTuple):
     seen: by slot, the `write_nr` at the last poll and the number of consecutive polls that saw it increase
     """
 
-    seen: Mapping[int, tuple[int, int]] = MappingProxyType({})
+    seen: Mapping[int, tuple[int, int]] = frozendict()
 
     def polled(self, blocks: Blocks, slots: Iterable[int]) -> UnreachableMembers:
         """Return the state after a poll that read `blocks`, considering only `slots`."""

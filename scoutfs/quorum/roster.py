@@ -6,7 +6,6 @@ no member runs the kernel module.
 """
 
 from collections.abc import Collection, Mapping
-from types import MappingProxyType
 from typing import NamedTuple
 
 from scoutfs.format.mark import MemberFeature
@@ -94,7 +93,7 @@ class MemberWatch(NamedTuple):
 
     wary_until: float = _LONG_AGO
     roster: Roster = Roster()
-    seen: Mapping[int, tuple[QuorumBlock, float, float]] = MappingProxyType({})
+    seen: Mapping[int, tuple[QuorumBlock, float, float]] = frozendict()
     given_up: frozenset[int] = frozenset()
 
     @property

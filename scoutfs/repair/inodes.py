@@ -4,7 +4,6 @@ import stat
 import struct
 from collections.abc import Container, Mapping
 from operator import attrgetter
-from types import MappingProxyType
 
 from scoutfs.files.inode import SIZE_MAX, Inode, decode_inode, encode_inode
 from scoutfs.files.outdated import is_truncated
@@ -24,7 +23,7 @@ from scoutfs.repair.output import NEW_SEQ, NewItems
 from scoutfs.repair.suspect_inodes import AffectedFiles, Reason
 from scoutfs.repair.table import ROOT, InodeTable
 
-_FORMATS: Mapping[DirentType, int] = MappingProxyType(
+_FORMATS: Mapping[DirentType, int] = frozendict(
     {
         DirentType.FIFO: stat.S_IFIFO,
         DirentType.CHR: stat.S_IFCHR,

@@ -9,7 +9,6 @@ import struct
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from types import MappingProxyType
 from typing import Any
 
 from scoutfs.files.inode import decode_inode
@@ -75,7 +74,7 @@ def rebuild(
     evidence: Evidence,
     now: int,
     progress: Callable[[int], None] = lambda blocks: None,
-    records: LogRecords = MappingProxyType({}),
+    records: LogRecords = frozendict(),
     has_lost_log: bool = False,
 ) -> Rebuilt:
     """Write new metadata to free blocks on `meta`, and copy cross-linked file data to free blocks on `data`.

@@ -37,6 +37,8 @@ from scoutfs.storage.device import Device
 from scoutfs.storage.identity import Identity
 from scoutfs.storage.overlay import Overlay, Patched
 from scoutfs.storage.volume import SUPER_OFFSET, read_super_block
+lazy from scoutfs.metadata.shared_trees.replay_view import loss_texts, read_logs
+lazy from scoutfs.repair.lost_logs import find_logs
 
 _ROUNDS_MAX = 3
 """Maximum number of repair rounds.  A later round can fix errors that were hidden from an earlier one."""
@@ -306,10 +308,6 @@ class _Repair:
 
         Also records the blocks of the logs, so that they are still there if the repair is interrupted or undone.
         """
-        # Other volumes need none of the server's code, which takes long to import.
-        from scoutfs.metadata.shared_trees.replay_view import loss_texts
-        from scoutfs.repair.lost_logs import find_logs
-
         assert before.super_block is not None
         assert before.evidence is not None
         logs = find_logs(self._meta, before.super_block, before.evidence)
@@ -347,8 +345,6 @@ class _Repair:
         best = min(outcomes, key=lambda outcome: outcome.report.errors, default=None)
         if best is None or best.super_block is None or best.report.errors > _PLAUSIBLE_ERRORS:
             return None
-        from scoutfs.metadata.shared_trees.replay_view import read_logs
-
         # The checks have not read the logs.  Only those can show that the damage has cleared their mark, which the data
         # device does not have, or that they hold the first items of a later format version.
         raw = best.super_block.raw

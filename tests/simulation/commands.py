@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Callable, Mapping, Sequence
-from types import MappingProxyType
 from typing import NamedTuple
 
 from scoutfs.format.message import Message, MessageType
@@ -115,7 +114,7 @@ def _run(console: Console, words: list[str]) -> None:
         console.output(f"not {condition} within {limit:g} s")
 
 
-_CONDITIONS: Mapping[str, Callable[[SimulatedCluster], Callable[[], bool]]] = MappingProxyType(
+_CONDITIONS: Mapping[str, Callable[[SimulatedCluster], Callable[[], bool]]] = frozendict(
     {
         "served": lambda cluster: lambda: cluster.serving_leader is not None,
         "elected": lambda cluster: lambda: bool(cluster.leaders),
@@ -329,7 +328,7 @@ def _fence_agent(console: Console, words: list[str]) -> None:
         console.cluster.fencing[slot] = _FENCING[state]
 
 
-_FENCING = MappingProxyType({"works": Fencing.WORKS, "fails": Fencing.FAILS, "absent": Fencing.ABSENT})
+_FENCING = frozendict({"works": Fencing.WORKS, "fails": Fencing.FAILS, "absent": Fencing.ABSENT})
 
 
 def _heal(console: Console, words: list[str]) -> None:
@@ -385,7 +384,7 @@ class _Command(NamedTuple):
     usage: str
 
 
-_COMMANDS: Mapping[str, _Command] = MappingProxyType(
+_COMMANDS: Mapping[str, _Command] = frozendict(
     {
         "cluster": _Command(
             _cluster, "members=N seed=N [spares=N] [heartbeat_timeout=10s] [originals=SLOT,...] [without=RULE,...]"

@@ -4,7 +4,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from random import Random
-from types import MappingProxyType
 
 from scoutfs.fencing.leases import DRIFT
 from scoutfs.quorum.led_server import ServerStatus
@@ -99,7 +98,7 @@ class Fault:
         return _TEXT[self.kind].format(**values, delay=200 * self.amount, slow=1 + 200 * self.amount)
 
 
-_TEXT: Mapping[FaultKind, str] = MappingProxyType(
+_TEXT: Mapping[FaultKind, str] = frozendict(
     {
         FaultKind.CRASH: "slot {slot} crashes, mounted again after {s:.3f} s",
         FaultKind.CRASH_AFTER: "slot {slot} crashes after {n} more actions, mounted again after {s:.3f} s",
@@ -198,7 +197,7 @@ CHANGES = {
 }
 """Weights of the fault kinds that are membership commands.  They require a cluster with `spares`."""
 
-SCENARIOS: Mapping[str, Scenario] = MappingProxyType(
+SCENARIOS: Mapping[str, Scenario] = frozendict(
     {
         "faulty": Scenario("occasional faults of every kind", _ALL),
         "storm": Scenario("constant faults of every kind", _ALL, gap=0.7),

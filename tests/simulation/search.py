@@ -12,7 +12,6 @@ from collections import deque
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from dataclasses import dataclass
 from random import Random
-from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from scoutfs.format.message import Message, MessageType
@@ -35,7 +34,7 @@ _FOREVER = float("inf")
 _GONE = -1
 _PARTS = (Election, Campaign, Leadership, Voter, QuorumBlockUpdates, Outbox)
 """Mutable objects of a machine; it has one of each."""
-_EXCLUDED: Mapping[type, frozenset[str]] = MappingProxyType(
+_EXCLUDED: Mapping[type, frozenset[str]] = frozendict(
     {
         Election: frozenset({"_timeouts"}),
         Campaign: frozenset(

@@ -9,7 +9,7 @@ import errno
 import secrets
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from itertools import chain, islice
+from itertools import batched, chain
 from typing import NamedTuple
 
 from scoutfs.api import ScoutfsError, rule_text
@@ -216,9 +216,7 @@ def _put_object(volume: ArchivedVolume, body: bytes, full_after: CatalogHead | N
 
 def batches[Value](values: Iterable[Value], size: int) -> Iterator[list[Value]]:
     """Split `values` into lists of at most `size` elements."""
-    rest = iter(values)
-    while batch := list(islice(rest, size)):
-        yield batch
+    return map(list, batched(values, size, strict=False))
 
 
 class CatalogKeeper:

@@ -6,7 +6,6 @@ A file can be subject to three limits, but the kernel module checks only the hig
 
 import errno
 from collections.abc import Collection, Iterable, Mapping
-from types import MappingProxyType
 from typing import NamedTuple
 
 from scoutfs.api import (
@@ -29,7 +28,7 @@ from scoutfs.api import (
 from scoutfs.archive.files.marks import RECORD, tree_mark
 from scoutfs.archive.targets.packs import CopyRecord
 
-KINDS = MappingProxyType({"user": QuotaSource.UID, "group": QuotaSource.GID, "project": QuotaSource.PROJ})
+KINDS = frozendict({"user": QuotaSource.UID, "group": QuotaSource.GID, "project": QuotaSource.PROJ})
 
 
 class QuotaUsage(NamedTuple):

@@ -10,7 +10,6 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import lru_cache
 from itertools import dropwhile
-from types import MappingProxyType
 from typing import NamedTuple
 
 from scoutfs.api import Description, MountedVolume, ScoutfsError
@@ -163,7 +162,7 @@ class FileMarker(Ancestry):
         """Return the state of a file."""
         return marks.state_of(file, self._archived.policy, self.rule(file))
 
-    def mark(self, file: Description, changes: Mapping[bytes, bytes | None] = MappingProxyType({})) -> bool:
+    def mark(self, file: Description, changes: Mapping[bytes, bytes | None] = frozendict()) -> bool:
         """Correct the marks of a file; return True if anything was written.
 
         changes: additional xattrs to set or remove; they are applied only if the data version is unchanged

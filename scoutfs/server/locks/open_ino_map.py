@@ -5,7 +5,6 @@ USES (spec 07 §3.12) asks about any inodes.  NOTICE (spec 07 §3.13) reports a 
 """
 
 from dataclasses import dataclass, field
-from types import MappingProxyType
 from typing import NamedTuple
 
 from scoutfs.format import uses
@@ -14,7 +13,7 @@ from scoutfs.format.notices import Notice
 from scoutfs.format.payloads import InoMap, OpenInoMapArgs, parse_payload
 from scoutfs.locks.ranges import LOCK_GROUP
 
-NEEDED_FLAGS = MappingProxyType(
+NEEDED_FLAGS = frozendict(
     {
         Command.OPEN_INO_MAP: GreetingFlag.NONE,
         Command.GROWTH: GreetingFlag.GROWTH,

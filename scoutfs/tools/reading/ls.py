@@ -4,7 +4,7 @@ import argparse
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from itertools import islice
+from itertools import batched
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.errors import FileError
@@ -171,10 +171,10 @@ class _Lister:
             for listed in entries(self._files, ino, path, self._problems)
             if (hidden or not listed.name.startswith(b".")) and (not types or listed.type in types)
         )
-        while batch := list(islice(wanted, _GROUP)):
+        for batch in batched(wanted, _GROUP, strict=False):
             yield from self._with_inodes(path, ino, batch)
 
-    def _with_inodes(self, path: bytes, ino: int, batch: list[Listed]) -> Iterator[Row]:
+    def _with_inodes(self, path: bytes, ino: int, batch: Sequence[Listed]) -> Iterator[Row]:
         if not self._needs_inodes:
             for listed in batch:
                 yield Row(listed.name, join(path, listed.name), listed.ino, None)
@@ -191,7 +191,7 @@ class _Lister:
 
     def _rows(self, rows: Iterator[Row]) -> None:
         now = time.time_ns()
-        while group := list(islice(rows, _GROUP)):
+        for group in batched(rows, _GROUP, strict=False):
             self._written = True
             if self._args.json:
                 self._out.write("".join(self._json(row) for row in group).encode())
