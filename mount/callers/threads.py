@@ -392,8 +392,7 @@ def _cached_status(path: bytes) -> tuple[int, ...]:
     """Return the mode, the inode number, and the major and minor device numbers of a file; zeros on an error."""
     found = ctypes.create_string_buffer(_STATX.size)
     # Avoid stat(2), which might send a GETATTR request to this very process.
-    if hasattr(_LIBC, "statx"):
-        _LIBC.statx(0, path, _AT_STATX_DONT_SYNC, _STATX_INO, found)
+    _LIBC.statx(0, path, _AT_STATX_DONT_SYNC, _STATX_INO, found)
     return _STATX.unpack(found)
 
 

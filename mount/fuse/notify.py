@@ -67,8 +67,6 @@ class Notifications:
         self.has_kernel = fd is not None
         self.maps_direct_io = False
         """True if the kernel can map a file that is opened for direct I/O; set by FUSE_INIT."""
-        self.supports_expiry = False
-        """True if `expire_dentries` does not harm dentries that are in use; set by FUSE_INIT."""
         self.is_before_6_16 = True
         """True if the kernel is older than Linux 6.16, going by its protocol version; set by FUSE_INIT."""
         self.backlog: Backlog | None = None

@@ -292,9 +292,6 @@ def probe_size(directory: str, name: bytes, locks_inode: bool, end: Callable[[],
 
     Returns (size, mode, uid, gid, nlink), or None on an error.
     """
-    if not hasattr(_libc(), "statx"):
-        # the C library is older than statx(2)
-        return None
     attributes = ctypes.create_string_buffer(_STATX_LENGTH)
     with _private_path(directory, name, end) as path:
         if locks_inode:

@@ -459,11 +459,6 @@ class KernelInodeCache:
         self._is_shrinking = False
 
     @property
-    def may_keep_listings(self) -> bool:
-        """True if the kernel may open directories without a request, and cache their listings."""
-        return self._notifications.supports_expiry
-
-    @property
     def flush_blocks(self) -> bool:
         """True if the kernel waits for writes in flight before it sends a FLUSH."""
         return self._notifications.is_before_6_16
@@ -476,7 +471,7 @@ class KernelInodeCache:
     def keeps_dentries(self, dir_ino: int, generation: int | None) -> bool:
         """Return True if the kernel may cache further dentries in a directory; for `generation` see `name_timeout`."""
         current = self._client.generation(dir_ino)
-        if not current or generation not in (None, current) or not self._notifications.supports_expiry:
+        if not current or generation not in (None, current):
             return False
         if dir_ino == ROOT_INO and self.is_root_in_doubt():
             return False

@@ -297,8 +297,8 @@ class FileLookup:
 
     @property
     def keeps_listings(self) -> bool:
-        """True if the kernel may cache directory listings, which requires that the node can invalidate them."""
-        return self._cache.may_keep_listings
+        """Always True.  The kernel may cache directory listings, because the node invalidates them."""
+        return True
 
     async def opendir(self, ino: int, request: Request) -> OpenDirectory:
         if not self._client.generation(ino):

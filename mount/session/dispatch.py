@@ -184,6 +184,7 @@ class Operations:
         self.retired_closed = trio.Event()
         """Set when a handle of an earlier node is closed."""
         self.initialized = trio.Event()
+        self.is_kernel_too_old = False
         """Set once FUSE_INIT is answered."""
         self.is_unmounted = False
         """True once Linux has unmounted the filesystem.  Only a mount of the type fuseblk learns that."""
@@ -241,9 +242,11 @@ class Operations:
         return getattr(self.files, name), getattr(self.control, name, refuse)
 
     def init(self, major: int, minor: int, readahead: int, flags: int, request: Request) -> bytes:
+        self.is_kernel_too_old = not flags & HAS_EXPIRE_ONLY
         self.initialized.set()
+        if self.is_kernel_too_old:
+            _refuse(errno.EPROTO)  # Linux then sends no other request
         self._notifications.maps_direct_io = bool(flags & DIRECT_IO_ALLOW_MMAP)
-        self._notifications.supports_expiry = bool(flags & HAS_EXPIRE_ONLY)
         self._notifications.is_before_6_16 = minor < MINOR_OF_6_16
         self.raw_handler.caches_listings = self.files.keeps_listings and self.directory_locks is not None
         return self._init_reply(major, readahead, flags)

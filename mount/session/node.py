@@ -114,7 +114,7 @@ class Node:
             nursery.cancel_scope.cancel()
         lifecycle = self.steps.lifecycle
         if lifecycle.step is Step.ENDED:
-            return MountOutcome(lifecycle.is_clean, failure or self.leaving.failure)
+            return MountOutcome(lifecycle.is_clean, self.startup.kernel_refusal or failure or self.leaving.failure)
         if lifecycle.successor_must_leave:
             mount.host.defer_signal(signal.SIGTERM)
         mount.carried.pause = lifecycle.pause
@@ -169,6 +169,9 @@ class Node:
 
     async def _keep_control_cached(self) -> None:
         await self.operations.initialized.wait()
+        if self.operations.is_kernel_too_old:
+            self.startup.refuse_kernel()
+            return
         self.mount.kernel.enlarge_readahead()
         await self.control.run()
 

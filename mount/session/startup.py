@@ -79,6 +79,13 @@ class Startup:
         self._waiting_text = waiting_text
         self._waits = waits
         self._log = log
+        self.kernel_refusal: MountFailure | None = None
+        """Set by `refuse_kernel`."""
+
+    def refuse_kernel(self) -> None:
+        """Make the node leave, because the kernel cannot expire a cached name without detaching the mounts on it."""
+        remedy = "boot Linux 6.1.110 or a later 6.1, or 6.5 or later"
+        self.kernel_refusal = self._give_up(f"this kernel is too old: it lacks FUSE_HAS_EXPIRE_ONLY: {remedy}")
 
     async def run(self, command: MountCommand | None) -> MountFailure | None:
         """Report readiness to a command; return a failure if the node is refused or not usable in time.
@@ -106,8 +113,9 @@ class Startup:
             return MountFailure(ExitCode.FAILURE, refusal)
         with trio.move_on_after(CONTROL_TIMEOUT):
             await self._control.close_unneeded()
-        command.ready()
-        return None
+        if self.kernel_refusal is None:
+            command.ready()
+        return self.kernel_refusal
 
     def _time_out(self, seconds: float) -> MountFailure:
         if self._steps.ending.is_set():
@@ -123,7 +131,8 @@ class Startup:
     async def _refusal_within(self, seconds: float) -> str:
         """Wait up to `seconds` to learn whether the node is refused.  Return the reason, or an empty string.
 
-        A node is refused if one of its devices is a copy, or if it is not a member and the server has no room for it.
+        A node is refused if one of its devices is a copy, if the leader is too old, or if it is not a member and the
+        server has no room for it.
         """
         refusal = ""
         async with trio.open_nursery() as nursery:

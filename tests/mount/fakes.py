@@ -17,7 +17,6 @@ class Kernel(Notifications):
 
     def __init__(self) -> None:
         super().__init__(None)
-        self.supports_expiry = True
         self.is_before_6_16 = False
 
 

@@ -33,7 +33,7 @@ class Kernel(UnreachableMount):
         self.locked: set[int] = set()
         self.locked_from = 0
         self.waits = trio.Event()
-        self.supports_expiry = self.supports_prune = self.maps_direct_io = True
+        self.supports_prune = self.maps_direct_io = True
         self.has_kernel = self.is_before_6_16 = False
 
     def watching(self, ino: int) -> nullcontext[list[int]]:

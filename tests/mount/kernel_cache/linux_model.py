@@ -84,7 +84,7 @@ class Thread:
 class Linux(FileInode):
     """The kernel's inode of one file, and the notifications for it."""
 
-    has_kernel = supports_expiry = supports_prune = maps_direct_io = True
+    has_kernel = supports_prune = maps_direct_io = True
     is_before_6_16 = False
     watching = Kernel.watching
 

@@ -222,12 +222,6 @@ async def test_a_listing_from_before_the_revocation_is_invalidated_soon(world, n
     )
 
 
-async def test_a_kernel_that_cannot_expire_dentries_caches_none(world):
-    world.kernel.supports_expiry = False
-    assert world.names() == 0
-    assert not world.cache.may_keep_listings
-
-
 @pytest.mark.parametrize("is_renamed", [False, True])
 async def test_a_blocked_expiry_ends_when_the_last_lease_runs_out(world, nursery, autojump_clock, is_renamed):
     nursery.start_soon(world.cache.run)

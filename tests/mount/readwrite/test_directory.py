@@ -192,8 +192,6 @@ async def test_the_kernel_opens_directories_itself_if_listings_can_be_invalidate
     for ino, commits in ((1, 1), (tree.FIRST_INO, 1)):
         await mounted.operations.fsyncdir(ino)
         assert mounted.client.commits == commits
-    mounted.cache._notifications.supports_expiry = False
-    assert isinstance(await mounted.operations.opendir(1, CALLER), int)
 
 
 async def test_an_entry_that_does_not_fit_is_in_the_next_reply(mounted):
