@@ -32,8 +32,7 @@ def test_the_readme_sets_up_hosts_with_the_commands_that_test_hosts_runs() -> No
 
 
 def test_the_upgrade_has_the_steps_that_test_hosts_runs() -> None:
-    steps = UpgradeSteps.read()
-    assert (steps.package, steps.key_option) == (GuideSteps.read().package, "key_file=/etc/scoutfs/key")
+    assert UpgradeSteps.read().package == GuideSteps.read().package
 
 
 def test_no_fstab_line_needs_a_key_file() -> None:

@@ -81,29 +81,17 @@ class GuideSteps(NamedTuple):
 
 
 class UpgradeSteps(NamedTuple):
-    """Commands and parts of fstab for an upgrade, from the changelog and the guides to which it refers."""
+    """Commands for the upgrade of a host, from the guide."""
 
     unmount: str
     package: str
     mount: str
-    bind_line: str
-    key_option: str
-    reload: str
-    intent_log: str
 
     @classmethod
     def read(cls) -> UpgradeSteps:
-        """Read them from the pages."""
+        """Read them from the page."""
         (commands,) = indented_blocks(section(GUIDE.with_name("upgrade.md").read_text(), "## Upgrade the hosts"))
-        unmount, package, mount = commands.splitlines()
-        released = README.with_name("CHANGELOG.md").read_text().partition("\n## 0.4.0")[2]
-        quoted = re.findall(r"`(.*?)`", section(released, "### Upgrade"))
-        (bind_line,), (key_option,), (reload,) = (
-            {text for text in quoted if word in text} for word in ("bind", "key_file", "reload")
-        )
-        databases = GUIDE.with_name("databases-and-mail.md").read_text()
-        (intent_log,) = indented_blocks(section(databases, "## Speed up fsync"))
-        return cls(unmount, package, mount, bind_line, key_option, reload, intent_log)
+        return cls(*commands.splitlines())
 
 
 class Writer:

@@ -19,7 +19,6 @@ from tests.hosts.cluster import (
     UpgradeSteps,
     create_key,
     go_on,
-    indented_blocks,
     install_blocks,
     on_all,
 )
@@ -58,14 +57,9 @@ def test_upgrade_host_by_host(s3: SeaweedFS, cluster: Cluster) -> None:
     hosts = [first, reader, second, last]
     cold = ColdFiles()
     cold.create(last, *(f"{when}-{host}" for when in ("mixed", "led", "upgraded", "cut") for host in hosts))
-    # The previous release allowed a second node on a host if it was read-only, because that had no reservation key.
-    first.run(f"echo '{cluster.data} /srv scoutfs _netdev,ro 0 0' >>/etc/fstab; {STEPS.reload}; systemctl start /srv")
-    first.run("ls /srv/shared")
-    cluster.has_keys_of(cluster.hosts)
+    cluster.has_keys_of(hosts)
 
-    first.run(f"umount /srv; sed -i '$c {STEPS.bind_line}' /etc/fstab; {STEPS.reload}")
     upgrade(cluster, first)
-    assert "Read-only file system" in first.attempt("systemctl start /srv; touch /srv/shared/file")[1]
     cold.read_on_each(hosts, "mixed")
     share_offline_files(cold, old=last, new=first)
 
@@ -83,12 +77,9 @@ def test_upgrade_host_by_host(s3: SeaweedFS, cluster: Cluster) -> None:
     upgrade(cluster, last)
     cold.read_on_each(hosts, "upgraded")
 
-    first.run("umount /srv")
-    put_the_key_to_use(cluster, reader)
-    turn_the_intent_log_on(cluster, reader)
+    uses_the_key_file_and_the_intent_log(cluster, reader)
     assert any(replays_after_a_power_cut(cluster, reader) for _ in range(POWER_CUTS_MAX))
     is_an_ordinary_read_only_node(cluster, reader, writer=last)
-    assert "Read-only file system" in first.attempt("touch /srv/shared/file")[1]
     cold.read_on_each(hosts, "cut")
     cold.read(reader, *cold.names)
     last.run("scoutfs archive verify /mnt")
@@ -97,7 +88,6 @@ def test_upgrade_host_by_host(s3: SeaweedFS, cluster: Cluster) -> None:
 
     announce("fsck")
     reader.run(STEPS.unmount)
-    first.run("umount /srv")
     cluster.check_volume()
 
 
@@ -105,16 +95,16 @@ def test_upgrade_host_by_host(s3: SeaweedFS, cluster: Cluster) -> None:
 
 
 def install_previous_release(cluster: Cluster, s3: SeaweedFS) -> Guest:
-    """Follow the previous README, whose line for fstab lacks the key that it has created.  Return the reader."""
+    """Follow the previous README.  Return the reader."""
     announce("the previous release")
     reader = cluster.power_on_fourth_host()
     reader.run(f"{GuideSteps.read().login}\nudevadm wait {cluster.data}")
     hosts = [*cluster.hosts, reader]
     readme = reader.run(f"cat {PREVIOUS}/README.md").replace(LUN, cluster.data)
-    package, check, mkfs, fstab, mount, *archive = install_blocks(readme)
+    package, check, mkfs, key, fstab, mount, *archive = install_blocks(readme)
     on_all(hosts, lambda host: host.run(f"cd {PREVIOUS}; {package}"))
     cluster.check_fencing(check)
-    create_key(indented_blocks(reader.run("cat /usr/share/doc/scoutfs/docs/how-to/network.md"))[0], hosts)
+    create_key(key, hosts)
     cluster.create_volume(mkfs, fstab, mount)
     cluster.create_archive(s3.address, *archive)
     reader.run(f"echo '{fstab.replace(' 0 0', ',ro 0 0')}' >>/etc/fstab; {mount}; ls /mnt/shared")
@@ -147,7 +137,7 @@ def lead(cluster: Cluster, host: Guest) -> None:
 
 
 def share_offline_files(cold: ColdFiles, *, old: Guest, new: Guest) -> None:
-    """Let each version release and recall what the other has left, also if the new one has recalled only a part."""
+    """Let each version release and recall what the other has left, also if only a part was recalled."""
     announce("offline files of both versions")
     for creator in (old, new):
         name = f"large-{creator}"
@@ -158,7 +148,6 @@ def share_offline_files(cold: ColdFiles, *, old: Guest, new: Guest) -> None:
         cold.read(old, name)
         cold.release(new, name)
         cold.read_part(new, name)
-        # The new version's attributes now describe an earlier copy, and the old version does not know them.
         cold.overwrite_part(old, name)
         cold.release(old, name)
         cold.read_part(new, name)
@@ -166,28 +155,12 @@ def share_offline_files(cold: ColdFiles, *, old: Guest, new: Guest) -> None:
     on_all((old, new), lambda host: host.run("scoutfs archive verify /mnt"))
 
 
-def put_the_key_to_use(cluster: Cluster, reader: Guest) -> None:
-    """Add the option everywhere, and restart the cluster."""
-    announce("the key")
-    hosts = [reader, *cluster.hosts]
-    for host in hosts:
-        host.run(f"sed -i '/ scoutfs /s| 0 0|,{STEPS.key_option}&|' /etc/fstab; sync -f /; {STEPS.reload}")
-        host.run(STEPS.unmount)
-    on_all(hosts, lambda host: host.run(STEPS.mount))
-    for output in map(healthy_status, hosts):
+def uses_the_key_file_and_the_intent_log(cluster: Cluster, reader: Guest) -> None:
+    """Check that all hosts still have the key, and that every member writes records."""
+    announce("the key and the intent log")
+    for output in map(healthy_status, [reader, *cluster.hosts]):
         assert re.search(r"^ *Keys ", output, re.MULTILINE), output
-        assert "Intent log" not in output
-
-
-def turn_the_intent_log_on(cluster: Cluster, reader: Guest) -> None:
-    """Run the guide's command, and check that every member then writes records."""
-    announce("the intent log")
-    hosts = [reader, *cluster.hosts]
-    for host in hosts:
-        host.run(STEPS.unmount)
-    cluster.hosts[0].run(STEPS.intent_log.replace("/dev/lun", cluster.meta))
-    on_all(hosts, lambda host: host.run(STEPS.mount))
-    assert re.search(r"Intent log +on", healthy_status(reader))
+        assert re.search(r"Intent log +on", output), output
 
     def records(host: Guest) -> int:
         return int(json.loads(host.run("cat /mnt/.scoutfs/metrics"))["commits"]["intent_log_records"])

@@ -1,26 +1,22 @@
-"""Rolling upgrade: mounts of an earlier version beside those of this one (spec 07 §1).  Only in `make soak`."""
+"""Rolling upgrade: mounts of the previous release beside those of this one (spec 07 §1).  Only in `make soak`."""
 
 import os
 import subprocess
 import sys
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 
 import pytest
 
-from scoutfs.format.quorum import SlotAddress
 from scoutfs.host.waiting import within
-from scoutfs.storage.volume import Volume as StoredVolume
-from scoutfs.tools.cluster import local
 from tests.budget import soak
-from tests.mounted.cluster import BIN, Cluster, Volume, wait_until
+from tests.mounted.cluster import BIN, wait_until
 from tests.mounted.hosts import Hosts
 
 pytestmark = [soak, pytest.mark.only_soak]  # it builds an earlier version
 
-EARLIER = "f437c7e"
-"""Commit of a version without any extension of spec 07."""
+EARLIER = "4dc9c849"
+"""Last commit of the previous release, 0.4.0."""
 
 MEMBERS, CLIENT = (0, 1, 2), 3
 STEP_TIMEOUT = 60.0
@@ -48,15 +44,16 @@ with open(acknowledged, "a", buffering=1) as log:
 
 @pytest.fixture(scope="module")
 def earlier(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Directory of the commands of the earlier version, built from the history with its own binding of libfuse."""
+    """Directory of the commands of the earlier version, built from the history."""
     source = tmp_path_factory.mktemp("earlier")
     archive = subprocess.run(
         ["git", "archive", EARLIER], cwd=Path(__file__).parents[2], capture_output=True, timeout=60
     )
     assert archive.returncode == 0, f"this test needs a clone with the commit {EARLIER}: {archive.stderr.decode()}"
     subprocess.run(["tar", "x"], cwd=source, input=archive.stdout, check=True, timeout=60)
-    # That version was written for Debian's Python.  It needs os.RWF_DSYNC, which other builds can lack.
-    subprocess.run(["make", "setup", "PYTHON=/usr/bin/python3"], cwd=source, check=True, timeout=1800)
+    subprocess.run(
+        ["make", "setup", f"PYTHON={os.path.realpath(sys.executable)}"], cwd=source, check=True, timeout=1800
+    )
     return source / ".venv" / "bin"
 
 
@@ -171,25 +168,3 @@ def test_all_nodes_are_replaced_under_load(make_hosts: Callable[..., Hosts], ear
             assert upgrade.hosts.mounts[leader].is_leader
             upgrade.replace(nr, BIN)
     upgrade.finish()
-
-
-def test_the_earlier_version_ignores_reservations_and_its_repair_disables_them(
-    cluster: Cluster, earlier: Path, monkeypatch: pytest.MonkeyPatch
-):
-    """The guide warns of both."""
-    meta, data = cluster.directory / "meta", cluster.directory / "data"
-    address, port = cluster.slot_addresses(1)[0].split(",")
-    monkeypatch.setattr(local, "NewVolume", partial(local.NewVolume, uses_reservations=True))
-    local.make_volume(meta, data, {0: SlotAddress(address, int(port))}, has_intent_log=False)
-
-    def has_flag() -> bool:
-        with StoredVolume.open(str(data), str(meta), writable=False) as stored:
-            return stored.super.uses_reservations
-
-    cluster.prefix = ["env", f"PATH={earlier}:{os.environ['PATH']}"]
-    mount = cluster.mount(Volume(str(data), {}, str(meta)), 0, "wait=20")
-    (mount.directory / "file").write_text("contents")
-    mount.umount()
-    assert has_flag()
-    assert "super-role" in cluster.run("fsck.scoutfs", "-y", str(meta), str(data), check=False).stdout
-    assert not has_flag()
