@@ -144,8 +144,7 @@ POLICY_XATTR = b"scoutfs.hide.archive.policy"
 """The xattr of the root directory that holds the archive policy.  It exists if the volume has an archiver."""
 PAIR_HEAD = struct.Struct("<Ii")
 """Header of a pair: the lengths of the name (or key) and the value that follow.  Length -1 means no value."""
-ListenEntry = FixedStruct(*_u64("ino block"), "uid" / Int32ul, "op" / Int32ul)
-NamedListenEntry = FixedStruct(*ListenEntry.subcons, "program" / Bytes(16))
+ListenEntry = FixedStruct(*_u64("ino block"), "uid" / Int32ul, "op" / Int32ul, "program" / Bytes(16))
 WAITS_FOR_SPACE = 8
 """Value of `op` in a `ListenEntry` for a request that is waiting for free space."""
 WAITS_REMOTELY = 16
@@ -166,7 +165,7 @@ STAGE_INODE = _request(137, IN, "ino" / Int64ul, *STAGE.argument.subcons[:-1], "
 """Variant of STAGE that takes an inode number.  Unless `span` is 0, it preallocates only within so many blocks."""
 PUNCH_INODE = _request(138, IN, "ino" / Int64ul, *PUNCH_OFFLINE.argument.subcons)
 WALK_CHANGES = _request(139, IN | OUT, *_u64("seq ino rows room"))
-LISTEN = _request(140, IN | OUT, *_u64("serial rows room"))
+# 140 is reserved
 FAIL_WAITERS = _request(141, IN, *_u64("ino ops"), "error" / Int8ul, _pad(7))
 SET_INODE_ATTR_X = _request(142, IN, *_ATTR_X[:2], "ino" / Int64ul, *_ATTR_X[3:])
 """Variant of SET_ATTR_X that takes an inode number.  `ino` replaces `meta_seq`, which cannot be set."""
@@ -198,8 +197,8 @@ Linux gives it no meaning for regular files.  Unlike O_NOATIME, it is not reserv
 
 WANT_RECALL = _request(153, 0, _pad(8))
 """Request that reads through this descriptor recall the whole file, even on a mount with `norecall`."""
-LISTEN_NAMED = _request(154, IN | OUT, *LISTEN.argument.subcons)
-"""Variant of LISTEN that returns a `NamedListenEntry` for each waiter."""
+LISTEN_NAMED = _request(154, IN | OUT, *_u64("serial rows room"))
+"""Request for a `ListenEntry` for each waiter.  It waits briefly unless one is new since `serial`."""
 SERVE_SPACE = _request(156, IN, *_u64("count rows"))
 """Request that passes a plan of `count` bytes to the queue for free space.  The report replaces it in `rows`."""
 AWAIT_SHORTAGE = _request(157, IN, *_u64("milliseconds"))

@@ -48,8 +48,7 @@ class Command(IntEnum):
     GROWTH = 144
     GET_FAULTS = 152
     LEND = 156
-    POST_RECALLS = 160
-    TAKE_RECALLS = 161
+    # 160 and 161 are reserved
     SYNCED = 164
     COMMIT_LOGS = 165
     USES = 168
@@ -137,6 +136,14 @@ EXTENSIONS = (
     | GreetingFlag.SPACE
 )
 """The extensions that a client offers in its greeting.  The server replies with the subset it supports (spec 07 §3)."""
+
+TOO_OLD = "runs a version of ScoutFS before 0.4.0, which is not supported: upgrade that host to 0.4.0 or later first"
+"""Predicate of a message about a node for which `is_too_old` is true."""
+
+
+def is_too_old(flags: GreetingFlag) -> bool:
+    """Return True if these flags come from a release before 0.4.0.  The kernel module announces no extension at all."""
+    return bool(flags & EXTENSIONS) and GreetingFlag.NAMED_RECALLS not in flags
 
 
 NetHeader = FixedStruct(

@@ -1,4 +1,4 @@
-"""Payloads of the RECALLS extension, with which a node that has no archiver asks for offline files (spec 07 §3.8)."""
+"""Payloads of NAMED_RECALLS, with which a node that has no archiver asks for offline files (spec 07 §3.8)."""
 
 from collections.abc import Iterable
 from itertools import islice
@@ -10,14 +10,18 @@ from scoutfs.format.block import FormatError
 from scoutfs.format.fixed import FixedStruct
 from scoutfs.format.net import MAX_DATA_LEN
 
-NetRecall = FixedStruct(
-    "ino" / Int64ul, "block" / Int64ul, "uid" / Int32ul, "error" / Int8ul, "is_read_only" / Int8ul, "pad" / Padding(2)
-)
-"""One entry in a recall request or response (24 bytes)."""
 PROGRAM_SIZE = 16
 NO_PROGRAM = bytes(PROGRAM_SIZE)
-NetNamedRecall = FixedStruct(*NetRecall.subcons, "program" / Bytes(PROGRAM_SIZE))
-"""The same entry with the extension NAMED_RECALLS (40 bytes)."""
+NetRecall = FixedStruct(
+    "ino" / Int64ul,
+    "block" / Int64ul,
+    "uid" / Int32ul,
+    "error" / Int8ul,
+    "is_read_only" / Int8ul,
+    "pad" / Padding(2),
+    "program" / Bytes(PROGRAM_SIZE),
+)
+"""One entry in a recall request or response (40 bytes)."""
 
 
 class WantedBlock(NamedTuple):
@@ -36,20 +40,17 @@ class WantedBlock(NamedTuple):
     program: bytes = NO_PROGRAM
 
 
-def build_recalls(entries: Iterable[WantedBlock], layout: FixedStruct = NetRecall) -> bytes:
+def build_recalls(entries: Iterable[WantedBlock]) -> bytes:
     """Encode as many recalls as fit into a message."""
-    return b"".join(layout.build(entry._asdict()) for entry in islice(entries, MAX_DATA_LEN // layout.sizeof()))
+    return b"".join(NetRecall.build(entry._asdict()) for entry in islice(entries, MAX_DATA_LEN // NetRecall.sizeof()))
 
 
-def parse_recalls(data: bytes, layout: FixedStruct = NetRecall) -> list[WantedBlock]:
+def parse_recalls(data: bytes) -> list[WantedBlock]:
     """Decode a list of recalls.  Raises FormatError."""
-    if len(data) % layout.sizeof():
+    if len(data) % NetRecall.sizeof():
         raise FormatError(f"a list of recalls cannot have {len(data)} bytes")
-    entries = (layout.parse(data[at:]) for at in range(0, len(data), layout.sizeof()))
-    return [
-        WantedBlock(it.ino, it.block, it.uid, it.error, it.is_read_only != 0, it.get("program", NO_PROGRAM))
-        for it in entries
-    ]
+    entries = (NetRecall.parse(data[at:]) for at in range(0, len(data), NetRecall.sizeof()))
+    return [WantedBlock(it.ino, it.block, it.uid, it.error, it.is_read_only != 0, it.program) for it in entries]
 
 
 def program_field(name: str) -> bytes:

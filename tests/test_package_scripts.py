@@ -77,12 +77,11 @@ def service_command(service: str) -> str:
     return unit.partition("ExecStart=")[2].splitlines()[0]
 
 
-@pytest.mark.parametrize("check", ["upgrade", "failed-upgrade"])
-def test_upgrade_restarts_the_running_services(host: Host, check: str) -> None:
+def test_upgrade_restarts_the_running_services(host: Host) -> None:
     for service in SERVICES:
         host.start(service_command(service))
-    for script, action in ("prerm", check), ("preinst", "upgrade"):
-        done = host.run(script, action)
+    for script in "prerm", "preinst":
+        done = host.run(script, "upgrade")
         assert (done.returncode, done.stderr) == (0, "")
     assert host.states() == ["inactive"] * 3
     assert host.run("postinst", "configure").returncode == 0

@@ -20,7 +20,6 @@ from scoutfs.files.inode import BLOCK_SIZE, SIZE_MAX
 from scoutfs.files.items import NUMBER_MAX
 from scoutfs.format import ioctl as abi
 from scoutfs.format.block import FormatError
-from scoutfs.format.fixed import FixedStruct
 from scoutfs.format.net import MAX_DATA_LEN
 from scoutfs.format.recalls import WantedBlock
 from scoutfs.format.space import parse_plan
@@ -208,15 +207,15 @@ async def data_wait_err(call: Call, ino: int, data_version: int, offset: int, co
     return await call.runner().staging.fail(ino, first, last, Waits(ops), -err)
 
 
-async def listen(call: Call, serial: int, rows: int, room: int, layout: FixedStruct = abi.ListenEntry) -> int:
+async def listen(call: Call, serial: int, rows: int, room: int) -> int:
     """List the requests that are waiting for an archiver.  If none is new since `serial`, wait briefly for one."""
     call.writable()
     found: list[tuple[WantedBlock, Waits]] = []
     with call.thread.interruptible_wait():
         serial, found = await call.mount.relay.listen(serial)
-    call.output = abi.LISTEN.build({"serial": serial})
+    call.output = abi.LISTEN_NAMED.build({"serial": serial})
     entries = (entry._asdict() | {"op": op.value | entry.is_read_only * abi.WAITS_READ_ONLY} for entry, op in found)
-    return await call.put(rows, layout, islice(entries, min(room, len(found))))
+    return await call.put(rows, abi.ListenEntry, islice(entries, min(room, len(found))))
 
 
 async def want_recall(call: Call) -> int:

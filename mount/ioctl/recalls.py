@@ -14,7 +14,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.files.items import NUMBER_MAX
 from scoutfs.format.block import FormatError
 from scoutfs.format.net import Command, GreetingFlag
-from scoutfs.format.recalls import NetNamedRecall, WantedBlock, build_recalls, parse_recalls, program_field
+from scoutfs.format.recalls import WantedBlock, build_recalls, parse_recalls, program_field
 from scoutfs.host.workers import Tier, offload
 from scoutfs.log import Log
 from scoutfs.mount.callers.processes import program_of
@@ -99,7 +99,7 @@ class RecallRelay:
             if not wanted.keys() & posted.keys():
                 served_at = trio.current_time()
             if wanted or posted:
-                for entry in await self._exchange(Command.POST_NAMED_RECALLS, Command.POST_RECALLS, wanted.values()):
+                for entry in await self._exchange(Command.POST_NAMED_RECALLS, wanted.values()):
                     served_at = trio.current_time()
                     self.waiters.relayed_at = served_at
                     if entry.error:
@@ -114,7 +114,7 @@ class RecallRelay:
             if self._has_listener():
                 failed = self._failed
                 self._failed = []
-                self._remote = await self._exchange(Command.TAKE_NAMED_RECALLS, Command.TAKE_RECALLS, failed)
+                self._remote = await self._exchange(Command.TAKE_NAMED_RECALLS, failed)
                 if self._remote:
                     self._wake()
             if before != (posted, self._remote):
@@ -124,13 +124,9 @@ class RecallRelay:
             else:
                 await self._changed.wait()
 
-    async def _exchange(self, named: Command, unnamed: Command, entries: Collection[WantedBlock]) -> list[WantedBlock]:
+    async def _exchange(self, command: Command, entries: Collection[WantedBlock]) -> list[WantedBlock]:
         with suppress(ScoutfsError, FormatError):  # the next round asks again
-            payload = build_recalls(entries, NetNamedRecall)
-            response = await self._server.ask_if_shared(GreetingFlag.NAMED_RECALLS, named, payload)
-            if response is not None:
-                return parse_recalls(response, NetNamedRecall)
-            response = await self._server.ask_if_shared(GreetingFlag.RECALLS, unnamed, build_recalls(entries))
+            response = await self._server.ask_if_shared(GreetingFlag.NAMED_RECALLS, command, build_recalls(entries))
             return parse_recalls(response or b"")
         return []
 

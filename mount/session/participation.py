@@ -349,7 +349,7 @@ class ClusterParticipation:
         self.client.end(FENCED)
 
     async def _leave_if_refused(self, report_delay: Callable[[str], None]) -> None:
-        """Leave the cluster if one of the devices turns out to be a copy.  The node has done no I/O by then."""
+        """Leave the cluster if a device is a copy or the leader is too old.  The node has done no I/O by then."""
         client = self.client
         # On a copy, one member of two elects itself immediately.  Its server would fence the hosts of the real cluster.
         await client.tried.wait()

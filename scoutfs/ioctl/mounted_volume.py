@@ -5,7 +5,7 @@ import os
 import struct
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack
-from itertools import groupby, islice
+from itertools import batched, groupby, islice
 from types import SimpleNamespace
 from typing import NamedTuple, Self, cast
 
@@ -21,7 +21,6 @@ from scoutfs.files.xattr.reading import read_xattrs
 from scoutfs.format import ioctl as abi
 from scoutfs.format import space
 from scoutfs.format.block import BlockError
-from scoutfs.format.fixed import FixedStruct
 from scoutfs.format.keys import FsType
 from scoutfs.format.quota import QuotaRule
 from scoutfs.format.uses import ENTRY, FileUse, parse_entries
@@ -187,12 +186,7 @@ class MountedVolume:
 
         Call this before `quota_rules`.  Their result is current for as long as the same nonzero number is returned.
         """
-        try:
-            return int(self._call(abi.GET_QUOTA_VERSION).fields["version"])
-        except ScoutfsError as error:
-            if error.errno != errno.ENOTTY:  # After an upgrade, the mount process is older until the next mount.
-                raise
-            return 0
+        return int(self._call(abi.GET_QUOTA_VERSION).fields["version"])
 
     def add_quota_rule(self, rule: Rule) -> None:
         """Add a quota rule.  Fails with EEXIST if the volume already has it."""
@@ -237,8 +231,8 @@ class MountedVolume:
                     # The first inode is too large for one request, so fetch it separately.
                     singles = batch[:1]
             except ScoutfsError as error:
-                # Fall back to one inode at a time.  That shows which one is damaged, and also works with version 0.2.0.
-                if error.errno not in (errno.EIO, errno.ENOTTY):
+                # Fall back to one inode at a time.  That shows which one is damaged.
+                if error.errno != errno.EIO:
                     raise
                 found = []
                 singles = batch
@@ -247,22 +241,16 @@ class MountedVolume:
             batch = batch[len(found) + len(singles) :]
 
     def uses(self, inos: Iterable[int], *, local: bool = False) -> dict[int, FileUse]:
-        """Return how each file was used recently, as far as the nodes remember.  Older versions remember nothing.
+        """Return how each file was used recently, as far as the nodes remember.
 
         This takes no cluster lock, but waits like a request for one while the leader or any node does not answer.
 
         local: ask only this node, without waiting
         """
         found = dict.fromkeys(inos, FileUse())
-        rest = iter(list(found))
-        while batch := list(islice(rest, abi.USES_MAX)):
+        for batch in batched(list(found), abi.USES_MAX, strict=False):
             numbers = struct.pack(f"<{len(batch)}Q", *batch)
-            try:
-                reply = self._call(abi.GET_USES, os.O_RDONLY, numbers, count=len(batch), flags=local * abi.USES_LOCAL)
-            except ScoutfsError as error:
-                if error.errno != errno.ENOTTY:
-                    raise
-                break
+            reply = self._call(abi.GET_USES, os.O_RDONLY, numbers, count=len(batch), flags=local * abi.USES_LOCAL)
             found.update(zip(batch, parse_entries(reply.rows[: len(batch) * ENTRY.size], len(batch))))
         return found
 
@@ -306,7 +294,7 @@ class MountedVolume:
     def set_attributes(self, ino: int, *, size_offline: bool = False, **new: int) -> Inode | None:
         """Set `ctime`, `crtime`, `retention` or `project_id`, and for a new file also `data_version` and `size`.
 
-        Returns the changed inode; None if nothing is given, or if the node runs version 0.3.0.
+        Returns the changed inode; None if nothing is given.
         """
         size, _, item = self._call(abi.SET_INODE_ATTR_X, ino=ino, flags=size_offline, **abi.attribute_fields(new))
         return decode_inode(ino, item[:size], 2) if size else None
@@ -333,15 +321,7 @@ class MountedVolume:
 
         A node that is polled continuously also lists the calls on nodes without an archiver.
         """
-        try:
-            return self._listen(abi.LISTEN_NAMED, abi.NamedListenEntry)
-        except ScoutfsError as error:
-            if error.errno != errno.ENOTTY:
-                raise
-        return self._listen(abi.LISTEN, abi.ListenEntry)  # the node runs version 0.3.0
-
-    def _listen(self, request: abi.Ioctl, layout: FixedStruct) -> list[BlockedCall]:
-        reply = self._call(request, serial=self._serial, room=ROOM // layout.sizeof())
+        reply = self._call(abi.LISTEN_NAMED, serial=self._serial, room=ROOM // abi.ListenEntry.sizeof())
         self._serial = reply.fields["serial"]
         return [
             BlockedCall(
@@ -350,19 +330,15 @@ class MountedVolume:
                 entry["uid"],
                 needs_space=entry["op"] == abi.WAITS_FOR_SPACE,
                 is_read_only=entry["op"] & abi.WAITS_READ_ONLY != 0,
-                program=printable(entry.get("program", b"").rstrip(b"\0")),
+                program=printable(entry["program"].rstrip(b"\0")),
             )
-            for entry in reply.entries(layout)
+            for entry in reply.entries(abi.ListenEntry)
             if entry["op"]
         ]
 
     def want_recall(self) -> None:
         """Make reads through `fileno` recall the whole file, even with `norecall`.  This does not require root."""
-        try:
-            self._call(abi.WANT_RECALL)
-        except ScoutfsError as error:
-            if error.errno != errno.ENOTTY:  # on a node of version 0.3.0, every read does that
-                raise
+        self._call(abi.WANT_RECALL)
 
     def fail_waiters(self, ino: int, error: int, *, for_space: bool = False) -> None:
         """Fail the system calls that are waiting for a file's offline data, with the errno `error`.

@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from scoutfs.format.block import FormatError
 from scoutfs.format.faults import Stall
-from scoutfs.format.net import EXTENSIONS, Greeting, GreetingFlag, Header
+from scoutfs.format.net import EXTENSIONS, TOO_OLD, Greeting, GreetingFlag, Header, is_too_old
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.network.session import PeerRequest, ServerSession
 from scoutfs.quorum.roster import QUIET_TIME, Roster
@@ -232,6 +232,9 @@ class Clients:
             raise FormatError(f"its format version is {greeting.fmt_vers}, the volume has {self.fmt_vers}")
         if greeting.rid in (0, RID_MAX):
             raise FormatError(f"its rid {greeting.rid:016x} is not valid")
+        # A node that an earlier server accepted may stay.  Refusing it would fence its host, and lose its changes.
+        if is_too_old(greeting.flags) and not greeting.server_term:
+            raise FormatError(f"it {TOO_OLD}")
 
     def changes_role(self, payload: bytes) -> bool:
         """Return True if the greeting comes from a known node that has since taken or given up a quorum slot."""

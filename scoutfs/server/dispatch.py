@@ -9,12 +9,11 @@ import trio
 
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
-from scoutfs.format.fixed import FixedStruct
 from scoutfs.format.logs import LogMergeComplete, LogTrees
 from scoutfs.format.members import NetMembers
 from scoutfs.format.net import Command, NetError
 from scoutfs.format.payloads import NetCommitLogs, NetCount, NetLend, NetLock, NetResizeDevices, NetRid, OpenInoMapArgs
-from scoutfs.format.recalls import NetNamedRecall, NetRecall, WantedBlock, build_recalls, parse_recalls
+from scoutfs.format.recalls import WantedBlock, build_recalls, parse_recalls
 from scoutfs.format.srch import SrchCompact
 from scoutfs.format.superblock import VolumeOptions
 from scoutfs.log import Log, RepeatFilter
@@ -56,13 +55,12 @@ def _send_empty_roots(session: ServerSession, request: PeerRequest, text: str) -
 
 def _recalls(
     answer: Callable[[int, list[WantedBlock], float], list[WantedBlock]],
-    layout: FixedStruct,
     rid: int,
     session: ServerSession,
     request: PeerRequest,
 ) -> None:
-    entries = answer(rid, parse_recalls(request.payload, layout), trio.current_time())
-    session.respond(request, build_recalls(entries, layout))
+    entries = answer(rid, parse_recalls(request.payload), trio.current_time())
+    session.respond(request, build_recalls(entries))
 
 
 class _Route(NamedTuple):
@@ -148,10 +146,8 @@ class RequestDispatcher:
             Command.COMMIT_LOGS: _Route(task(commit_logs), NetCommitLogs),
             Command.WANT_SPACE: _Route(space.want_space, _ANY_SIZE),
             Command.SERVE_SPACE: _Route(space.serve_space, _ANY_SIZE),
-            Command.POST_RECALLS: _Route(partial(_recalls, board.post, NetRecall), _ANY_SIZE),
-            Command.TAKE_RECALLS: _Route(partial(_recalls, board.take, NetRecall), _ANY_SIZE),
-            Command.POST_NAMED_RECALLS: _Route(partial(_recalls, board.post, NetNamedRecall), _ANY_SIZE),
-            Command.TAKE_NAMED_RECALLS: _Route(partial(_recalls, board.take, NetNamedRecall), _ANY_SIZE),
+            Command.POST_NAMED_RECALLS: _Route(partial(_recalls, board.post), _ANY_SIZE),
+            Command.TAKE_NAMED_RECALLS: _Route(partial(_recalls, board.take), _ANY_SIZE),
         }
 
     def dispatch(self, rid: int, session: ServerSession, request: PeerRequest) -> None:

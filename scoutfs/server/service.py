@@ -352,7 +352,8 @@ class Service:
         self._rids[connection] = rid
         self._log(logging.INFO, f"server accepted {connection}")
         self._recovery.greeted(rid)
-        shared = Greeting.parse(frame.payload).flags & EXTENSIONS
+        # The commands of RECALLS are not served any more.
+        shared = Greeting.parse(frame.payload).flags & EXTENSIONS & ~GreetingFlag.RECALLS
         if not shared:
             self._kernel_host_joined(connection.peer.address)
         elif self._has_seen_kernel_host or self._volume.stable.has_kernel_hosts:

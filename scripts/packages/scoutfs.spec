@@ -50,7 +50,7 @@ fi
 %{?systemd_preun:%systemd_preun scoutfs-fenced.service scoutfs-metrics.service scoutfs-archive.service}
 
 %posttrans
-# Only this script runs after those of the version that is replaced. In 0.2.0, they fail while the archiver is running.
+# Only this script runs after those of the version that is replaced.
 %(cat scripts/packages/services)
 start_services
 

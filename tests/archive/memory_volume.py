@@ -245,7 +245,7 @@ class MemoryVolume(ArchivedVolume):
         kept = {name: value for name, value in merged.items() if value is not None}
         self.replace(ino, xattrs=kept, version=self.inode(ino).version + 1)
 
-    def set_attributes(self, ino: int, *, size_offline: bool = False, **new: int) -> None:
+    def set_attributes(self, ino: int, *, size_offline: bool = False, **new: int) -> Inode:
         self.host.step("set_attributes")
         assert not new.pop("retention", False), "retention is not simulated"
         if "project_id" in new:
@@ -253,6 +253,7 @@ class MemoryVolume(ArchivedVolume):
         if size_offline:
             self.replace(ino, blocks=dict.fromkeys(range(_count(new["size"]))), data_seq=self._seq)
         self.replace(ino, **new)
+        return self.inode(ino)
 
     def release(self, ino: int, offset: int, length: int, data_version: int) -> None:
         self.host.step("release")

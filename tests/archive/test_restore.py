@@ -1,7 +1,6 @@
 """A restore makes every file that has a copy, or leaves a note that it has not (spec 08 §6.2)."""
 
 import errno
-import fcntl
 import os
 import resource
 import shutil
@@ -259,20 +258,6 @@ def test_threads_keep_directories_links_warnings_and_failures_apart(
     assert volume.problems == {"b/fails": os.strerror(errno.EBADF), "saved": EARLIER_VERSION}
     assert volume.note("restore")
     assert (volume.root / "b").stat().st_mtime_ns == 3
-
-
-def test_a_restore_works_on_a_node_that_refuses_closed_unnamed_files(
-    catalog: WrittenCatalog, volume: DirectoryVolume, monkeypatch: pytest.MonkeyPatch
-):
-    def apply(volume: Any, fd: int, *arguments: Any) -> None:
-        if fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_PATH:
-            raise ScoutfsError("it was deleted", errno.ENOENT)
-        original(volume, fd, *arguments)
-
-    original = new_inodes.apply_attributes
-    monkeypatch.setattr(new_inodes, "apply_attributes", apply)
-    catalog.full(copied(2, 1, "f", 2))
-    assert (volume.restore(), volume.problems) == ({"f": 2}, {})
 
 
 def test_a_restore_resumes_with_the_catalog_that_it_began_with(catalog: WrittenCatalog, volume: DirectoryVolume):

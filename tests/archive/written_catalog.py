@@ -191,7 +191,7 @@ class DirectoryVolume:
     def set_hidden(self, ino: int, xattrs: Mapping[bytes, bytes]) -> None:
         self._hidden[ino] |= xattrs
 
-    def set_attributes(self, ino: int, *, size_offline: bool = False, project_id: int = 0, **new: int) -> None:
+    def set_attributes(self, ino: int, *, size_offline: bool = False, project_id: int = 0, **new: int) -> Inode | None:
         retention = new.pop("retention", None)
         if self._fields[ino].get("flags") and retention is not False:
             raise ScoutfsError("it is retained", errno.EPERM)
@@ -202,6 +202,7 @@ class DirectoryVolume:
             os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
             new["offline_blocks"] = 1
         self._fields[ino] |= new
+        return self.describe(ino).inode if size_offline else None  # finding the path is slow, and only then needed
 
     def _path_of(self, ino: int) -> Path:
         """Return the descriptor of a file that has no name yet, or else a name."""

@@ -296,8 +296,6 @@ def test_constants_have_the_values_of_the_specification() -> None:
         "GROWTH": 144,
         "GET_FAULTS": 152,
         "LEND": 156,
-        "POST_RECALLS": 160,
-        "TAKE_RECALLS": 161,
         "POST_NAMED_RECALLS": 176,
         "TAKE_NAMED_RECALLS": 177,
         "SYNCED": 164,

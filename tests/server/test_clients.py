@@ -351,7 +351,7 @@ def test_a_majority_remains_until_all_nodes_leave(slots: int, others: int, order
 
 # -- members that hand over ------------------------------------------------------------------------------------------
 
-HAND_OVER = GreetingFlag.HAND_OVER
+HAND_OVER = GreetingFlag.HAND_OVER | GreetingFlag.NAMED_RECALLS
 
 
 def handing_over(*running: int, hands_over: bool = True) -> Clients:

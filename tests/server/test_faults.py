@@ -13,7 +13,7 @@ from scoutfs.format.net import Command, GreetingFlag
 from tests.network.peer import Peer
 from tests.server.world import MEMBER, serving
 
-OURS = GreetingFlag.FAULTS | GreetingFlag.LEASES
+OURS = GreetingFlag.FAULTS | GreetingFlag.LEASES | GreetingFlag.NAMED_RECALLS
 HOST = "10.0.0.9"
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from scoutfs.format.block import FormatError
-from scoutfs.format.recalls import NetNamedRecall, WantedBlock, build_recalls, parse_recalls, program_field
+from scoutfs.format.recalls import WantedBlock, build_recalls, parse_recalls, program_field
 from scoutfs.server.locks.recall_board import RecallBoard
 
 WANTED = [WantedBlock(10), WantedBlock(11)]
@@ -26,16 +26,9 @@ def test_an_error_is_delivered_once():
 
 
 def test_the_payload():
-    entry = bytes.fromhex("0100000000000000 0200000000000000 03000000 04 000000")
-    assert build_recalls([WantedBlock(1, 2, 3, 4)] * 99) == entry * 45
-    assert parse_recalls(entry) == [(1, 2, 3, 4, False, bytes(16))]
-    with pytest.raises(FormatError):
-        parse_recalls(entry[1:])
-
-
-def test_the_payload_with_names():
     entry = bytes.fromhex("0100000000000000 0200000000000000 03000000 04 01 0000") + b"cat" + bytes(13)
     wanted = WantedBlock(1, 2, 3, 4, True, program_field("cat"))
-    assert build_recalls([wanted] * 99, NetNamedRecall) == entry * 27
-    assert parse_recalls(entry, NetNamedRecall) == [wanted]
-    assert build_recalls([wanted]) == entry[:24]
+    assert build_recalls([wanted] * 99) == entry * 27
+    assert parse_recalls(entry) == [wanted]
+    with pytest.raises(FormatError):
+        parse_recalls(entry[:24])

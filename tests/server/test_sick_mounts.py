@@ -23,7 +23,7 @@ from tests.server.fakes import memory_volume
 from tests.server.test_failover import recover
 from tests.server.world import MEMBER, TERM, World, serving
 
-OURS = MEMBER | GreetingFlag.PROGRESS
+OURS = MEMBER | GreetingFlag.PROGRESS | GreetingFlag.NAMED_RECALLS
 SICK, WAITER = 1, 2
 
 

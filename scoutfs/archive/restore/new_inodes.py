@@ -19,7 +19,6 @@ from scoutfs.archive.catalog.rows import CatalogRow, to_bytes
 from scoutfs.archive.files import marks
 from scoutfs.archive.files.descriptors import closing_fd
 from scoutfs.archive.files.volume import ArchivedVolume
-from scoutfs.archive.jobs.projects import described
 from scoutfs.archive.targets.packs import CopyRecord
 
 UNFINISHED = stat.S_ISVTX | stat.S_IRWXU
@@ -35,15 +34,8 @@ def make_regular(volume: ArchivedVolume, parent: int, name: bytes, row: CatalogR
     # Without an open file, the node need not pass the new size and link count to the kernel, which takes threads.
     with _unnamed_file(parent, row) as opened:
         fd = os.open(_path_of(opened), os.O_PATH)
-    try:
-        with closing_fd(fd):
-            return _complete_regular(volume, fd, parent, name, row)
-    except ScoutfsError as error:
-        if error.errno != errno.ENOENT:
-            raise
-    # A node of version 0.3.0 takes an unnamed file for deleted once it is closed.
-    with _unnamed_file(parent, row) as opened:
-        return _complete_regular(volume, opened, parent, name, row)
+    with closing_fd(fd):
+        return _complete_regular(volume, fd, parent, name, row)
 
 
 def make_special(volume: ArchivedVolume, parent: int, name: bytes, row: CatalogRow) -> int:
@@ -108,7 +100,8 @@ def apply_attributes(volume: ArchivedVolume, fd: int, row: CatalogRow, offline: 
     contents = {"size": row.size, "data_version": offline.version} if offline else {}
     inode = volume.set_attributes(found.st_ino, size_offline=bool(offline), crtime=row.crtime, **project, **contents)
     if offline:
-        record = offline.bound(volume.fsid, inode or described(volume, found.st_ino).inode)
+        assert inode is not None
+        record = offline.bound(volume.fsid, inode)
         volume.set_hidden(found.st_ino, marks.recorded(record))
     if not is_symlink and found.st_mode != row.mode:
         os.chmod(path, stat.S_IMODE(row.mode))

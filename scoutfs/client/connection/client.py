@@ -39,7 +39,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.leases import LENGTH
 from scoutfs.format.block import FormatError
 from scoutfs.format.faults import Stall
-from scoutfs.format.net import EXTENSIONS, Command, Greeting, GreetingFlag
+from scoutfs.format.net import EXTENSIONS, TOO_OLD, Command, Greeting, GreetingFlag, is_too_old
 from scoutfs.format.payloads import NetLease, NetRid, NetStall
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.host.workers import offload
@@ -307,7 +307,7 @@ class Client:
         return self._requests.is_abandoned
 
     def refuse(self, reason: str) -> None:
-        """Set `refused`, because a device has turned out to be a copy.  The node gets no lease."""
+        """Set `refused`, because a device is a copy or the leader is too old.  The node gets no lease."""
         self.refusal = reason
         self.renewals.end(reason)
         self.refused.set()
@@ -599,7 +599,10 @@ class Client:
         answer = self._session.answer_in(frame, greeting)
         needs_step = bool(answer.flags & EXTENSIONS)
         try:
-            if not self._leaving:  # a leaving node gets no new lease, and its record may already be gone
+            # A node that has joined earlier stays, because leaving would interrupt its programs.
+            if is_too_old(answer.flags) and not self._session.server_term:
+                self.refuse(f"the leader at {server.address} {TOO_OLD}")
+            elif not self._leaving:  # a leaving node gets no new lease, and its record may already be gone
                 self._server_rid = await self._belonging.prove(
                     server.leader.slot, answer.server_term, needs_step=needs_step
                 )

@@ -1,4 +1,4 @@
-"""The names of waiting programs, with a stalled /proc and with a server that does not relay them."""
+"""The names of waiting programs, with a stalled /proc."""
 
 from unittest import mock
 
@@ -12,16 +12,14 @@ from scoutfs.mount.readwrite.staging_waiters import DataWaiters, KernelLocks, Wa
 
 
 async def test_a_recall_needs_no_name(autojump_clock: object, monkeypatch: pytest.MonkeyPatch):
-    async def old_server(extension: GreetingFlag, command: Command, payload: bytes) -> bytes | None:
-        if extension is not GreetingFlag.RECALLS:
-            return None
+    async def server(extension: GreetingFlag, command: Command, payload: bytes) -> bytes | None:
         received.add((command, payload))
         return payload
 
     received = set[tuple[Command, bytes]]()
     monkeypatch.setattr(recalls, "offload", lambda *arguments, tier: trio.sleep_forever())
-    relay = recalls.RecallRelay(DataWaiters(), mock.Mock(ask_if_shared=old_server), list, print)
+    relay = recalls.RecallRelay(DataWaiters(), mock.Mock(ask_if_shared=server), list, print)
     relay.waiters.add(OfflineError(7, 0, 0), Waits.READ, KernelLocks(1))
     with trio.move_on_after(1):
         await relay.run(mock.Mock())
-    assert received == {(Command.POST_RECALLS, b"\7" + bytes(23))}
+    assert received == {(Command.POST_NAMED_RECALLS, b"\7" + bytes(39))}

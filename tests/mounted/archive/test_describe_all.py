@@ -110,12 +110,6 @@ def test_an_incomplete_attribute_is_damage_only_in_a_linked_file(site: Site, vol
         assert volume.describe(ino).xattrs == {b"user.long": bytes(9000)}
 
 
-def test_describe_all_falls_back_to_single_requests_if_the_node_lacks_the_ioctl(site: Site, volume: MountedVolume):
-    inos = inos_of(site, *(f"many/{number}" for number in range(10)))
-    watch(volume, lambda ioctl, asked: errno.ENOTTY * (ioctl is abi.GET_MANY_ITEMS))
-    assert list(volume.describe_all(inos)) == [(ino, volume.describe(ino)) for ino in inos]
-
-
 def test_describe_all_needs_root(volume: MountedVolume):
     os.seteuid(7)
     try:
