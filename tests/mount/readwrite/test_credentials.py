@@ -70,7 +70,7 @@ async def test_requests_that_need_no_capability_do_not_read_proc(proc, uid):
     await send.readlink((await send.symlink(top, b"symlink", b"file", who)).st_ino, who)
     await send.rename(top, b"link", 1, b"moved", 0, who)
     await send.unlink(1, b"moved", who)
-    await send.readdir(top, 0, fh=await send.opendir(top, who))
+    await send.readdir(top, 0)
     await send.statfs(who)
     await send.tmpfile(top, 0o600, os.O_RDWR, who)
     await send.open(ino, os.O_WRONLY | os.O_TRUNC, who)
