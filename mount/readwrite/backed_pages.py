@@ -304,6 +304,7 @@ class BackedPages:
         async def end_all() -> None:
             with suppress(ScoutfsError):
                 await self.end(ino)
+                await self._client.sync()  # only a commit returns the blocks to the other nodes
             self.closing(ino)
             self._cache.forget(ino, 1)
             ended.set()

@@ -172,6 +172,8 @@ class DataSpace(Protocol):
     """True if free space is low and a commit could make more available."""
     allowance: int | None
     """Blocks that each allocation of the current operation may take, while they are rationed; otherwise None."""
+    spare: int
+    """Blocks that it may take in all if `allowance` is 0.  Allocations count this down."""
 
     def allocate(self, count: int) -> tuple[int, int]:
         """Allocate up to `count` contiguous blocks, and return (first block, number allocated).

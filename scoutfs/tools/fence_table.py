@@ -160,10 +160,19 @@ def _conflict(row: TableRow, other: TableRow) -> str:
             if name in ours and name in theirs and ours[name] != theirs[name]:
                 remedy = f"remove one, or write {name}=A,B if both must be off"
                 return f"line {other.number} gives the same host another {name}: {remedy}"
-    elif ours and row.selection == other.selection and (":" in row.addresses[0]) == (":" in other.addresses[0]):
+    elif ours and _overlap(row.selection, other.selection) and (":" in row.addresses[0]) == (":" in other.addresses[0]):
         remedy = "correct one, or list the addresses of one host in one line, separated by commas"
         return f"line {other.number} switches off the same machine for another address: {remedy}"
     return ""
+
+
+def _overlap(ours: dict[str, str], theirs: dict[str, str]) -> bool:
+    """Return True if two selections share a machine.  A value may be a list, and agents take 04 for 4."""
+
+    def parts(value: str) -> set[str]:
+        return {part.lstrip("0") if part.isdecimal() else part for part in map(str.strip, value.split(","))}
+
+    return ours.keys() == theirs.keys() and all(parts(ours[name]) & parts(theirs[name]) for name in ours)
 
 
 def _usual_name(name: str) -> str:

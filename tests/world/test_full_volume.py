@@ -3,10 +3,12 @@
 import errno
 import os
 from collections.abc import Callable
+from unittest import mock
 
 import pytest
 
 from scoutfs.archive.jobs.queue_releaser import LONG_WAIT
+from scoutfs.client.volume import space_requests
 from scoutfs.format.net import EXTENSIONS, GreetingFlag
 from scoutfs.server import service as server
 from tests.mount.requests import Failed
@@ -40,6 +42,15 @@ def write(calls: SystemCalls, name: str, size: int, pause: Callable[[], None] = 
 def write_files(calls: SystemCalls, prefix: str, count: int) -> None:
     for nr in range(count):
         write(calls, f"{prefix}{nr}", MIB)
+
+
+def fill_until_rationed(world: World, hosts: list[Machine]) -> None:
+    first = hosts[0]
+    first.run(SystemCalls.write_file, "filler", b"")
+    run_command(first, "archive", "skip", first.mount_point / "filler")
+    first.run(write, "filler", 9 * MIB)
+    first.run(SystemCalls.syncfs)
+    world.wait_until(lambda: all(host.inside.client.conversation.space.is_rationed for host in hosts), "rations")
 
 
 @pytest.mark.parametrize("fault", ["no_fault", "fault_target_down", "fault_kill_service", "fault_power_off"])
@@ -107,15 +118,40 @@ def test_an_append_stays_whole_while_blocks_are_rationed(world: World) -> None:
     hosts, _ = start(world)
     hosts[0].run(SystemCalls.write_file, "log", b"")
     run_command(hosts[0], "archive", "skip", hosts[0].mount_point / "log")
-    hosts[0].run(SystemCalls.write_file, "filler", b"")
-    run_command(hosts[0], "archive", "skip", hosts[0].mount_point / "filler")
-    hosts[0].run(write, "filler", 9 * MIB)
-    hosts[0].run(SystemCalls.syncfs)
-    world.wait_until(lambda: all(host.inside.client.conversation.space.is_rationed for host in hosts), "rations")
+    fill_until_rationed(world, hosts)
+    space_requests.ASKED_LEAST = 1
     for job in [host.start(append, letter) for host, letter in zip(hosts, (b"a", b"b"))]:
         job.result()
     data = hosts[0].run(read_file, "log", 2 * count * size)
     assert [len(set(data[at : at + size])) for at in range(0, len(data), size)] == [1] * 2 * count
+
+
+@simulated
+def test_small_writes_share_their_grants(world: World) -> None:
+    def append(calls: SystemCalls) -> None:
+        with calls.opened("log", os.O_WRONLY | os.O_CREAT | os.O_APPEND) as file:
+            for _ in range(2 * space_requests.ASKED_LEAST):
+                calls.write(file, 0, bytes(4096))
+
+    hosts, _ = start(world)
+    fill_until_rationed(world, hosts)
+    space = hosts[1].inside.client.conversation.space
+    with mock.patch.object(space, "ask", wraps=space.ask) as ask:
+        hosts[1].run(append)
+    assert 2 <= ask.call_count <= 4
+
+
+@simulated
+def test_other_hosts_get_the_blocks_of_a_failed_fallocate_at_once(world: World) -> None:
+    def preallocate(calls: SystemCalls, name: str, size: int) -> None:
+        with calls.opened(name, os.O_WRONLY | os.O_CREAT) as file:
+            calls.preallocate(file, 0, size)
+
+    first, second = world.start(1, 1, data_blocks=VOLUME // 4096)
+    first.run(preallocate, "old", 4 * MIB)
+    with pytest.raises(Failed):
+        first.run(preallocate, "image", 10 * MIB)
+    second.run(preallocate, "new", 6 * MIB)
 
 
 @simulated

@@ -34,6 +34,7 @@ class DataAllocator:
 
     may_block = True
     allowance: int | None = None
+    spare = 0
 
     def __init__(
         self, data: DirtyData, total_blocks: int, avail: FreeExtents, freed: FreeExtents, windows: Windows
@@ -169,7 +170,9 @@ class DataAllocator:
 
     def _allowed(self, count: int) -> int:
         if self.allowance == 0:
-            raise GrantNeeded(count)
+            if count > self.spare:
+                raise GrantNeeded(count)
+            self.spare -= count
         return min(count, self.allowance or count)
 
     def _take(self, count: int) -> Extent | None:

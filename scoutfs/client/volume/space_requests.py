@@ -18,6 +18,8 @@ from scoutfs.format.space import SpaceRequest, SpaceState
 
 RETRY_PAUSE = 0.5
 """Seconds after which a list of requests that the server has rejected is sent again."""
+ASKED_LEAST = 64
+"""Blocks that a writer asks for while nobody is blocked, so that not every small write waits for the server."""
 GATHER_TIME = 0.1
 """Seconds for which freed blocks are gathered for one commit while requests are waiting for them."""
 
@@ -28,10 +30,12 @@ _UNLIMITED = nullcontext()
 class Ticket:
     """A request for blocks, from its start until its grant has been used.
 
+    needed: blocks that its call is waiting for
     granted: blocks that its file may allocate at a time; 0 before the answer, and after a refusal
     """
 
     request: SpaceRequest
+    needed: int
     granted: int = 0
     answered: trio.Event = field(default_factory=trio.Event)
 
@@ -53,6 +57,8 @@ class SpaceRequests:
         """The tickets without an answer, by ID, oldest first."""
         self._granted: dict[int, Ticket] = {}
         """The latest ticket with a grant, by inode number."""
+        self._spare = 0
+        """Blocks that were granted beyond their requests' needs.  Any small write may take them without asking."""
         self._changed = trio.Event()
         self._blocked = trio.Event()
 
@@ -70,14 +76,18 @@ class SpaceRequests:
     def _limiting(self, blocks: DataSpace, ino: int) -> Iterator[None]:
         ticket = self._granted.get(ino)
         blocks.allowance = ticket.granted if ticket else 0
+        spare = self._spare
+        blocks.spare = spare
         try:
             yield
         finally:
             blocks.allowance = None
+            self._spare = max(self._spare - (spare - blocks.spare), 0)
 
     def ask(self, ino: int, blocks: int, *, is_recall: bool, ran_out: bool) -> Ticket:
         """Join the queue.  The caller must `end` the ticket."""
-        ticket = Ticket(SpaceRequest(next(self._ids), ino, min(blocks, space.BLOCKS_MAX), is_recall, ran_out))
+        asked = blocks if is_recall or SpaceState.BLOCKED in self.state else max(blocks, ASKED_LEAST)
+        ticket = Ticket(SpaceRequest(next(self._ids), ino, min(asked, space.BLOCKS_MAX), is_recall, ran_out), blocks)
         self._waiting[ticket.request.id] = ticket
         self._changed.set()
         return ticket
@@ -134,6 +144,7 @@ class SpaceRequests:
             with suppress(KeyError):  # its call has been interrupted
                 ticket = self._waiting.pop(grant.id)
                 ticket.granted = grant.blocks
+                self._spare += max(grant.blocks - ticket.needed, 0)
                 if grant.blocks:
                     self._granted[ticket.request.ino] = ticket
                 if not ticket.request.is_recall:
@@ -153,6 +164,7 @@ class SpaceRequests:
             self._blocked = trio.Event()
         elif SpaceState.BLOCKED in state and not self._blocked.is_set():
             self._blocked.set()
+            self._spare = 0
             self._transactions.want_commit()  # shows the releaser what this node has written
         self.state = state
         self.is_rationed = SpaceState.RATIONED in state
