@@ -21,17 +21,17 @@ class Pass:
     """Set of uses by one user, at most one for each file.
 
     files: its size
-    latest: time of its latest use
+    used_at: time of its latest use
     is_scan: it has been found to cover most files
     """
 
-    __slots__ = ("files", "is_scan", "latest", "number", "series")
+    __slots__ = ("files", "is_scan", "used_at", "number", "series")
 
     def __init__(self, series: _Series, number: int) -> None:
         self.series = series
         self.number = number
         self.files = 0
-        self.latest = 0.0
+        self.used_at = 0.0
         self.is_scan = False
 
 
@@ -40,7 +40,7 @@ class _Series:
 
     def __init__(self, now: float) -> None:
         self.began = now
-        self.latest = now
+        self.used_at = now
         self.passes: list[Pass] = []
 
 
@@ -60,19 +60,19 @@ class VolumeScans:
     def add(self, uid: int, earlier: Pass | None, now: float) -> Pass:
         """Count a use of a file whose previous use was in the pass `earlier`, and return its pass."""
         series = self._series.get(uid)
-        if series is None or not (0 <= now - series.latest < PAUSE and now - series.began < LONGEST):
+        if series is None or not (0 <= now - series.used_at < PAUSE and now - series.began < LONGEST):
             self._series.pop(uid, None)
             series = self._series[uid] = _Series(now)
             if len(self._series) > USERS_MAX:
                 del self._series[next(iter(self._series))]
-        series.latest = now
+        series.used_at = now
         number = min(earlier.number + 1, PASSES_MAX) if earlier is not None and earlier.series is series else 0
         if number == len(series.passes):
             series.passes.append(Pass(series, number))
         current = series.passes[number]
         if number < PASSES_MAX:
             current.files += 1
-            current.latest = now
+            current.used_at = now
             if current.is_scan:
                 self.scanned = now
             elif current.files == FILES_MIN or current.files > max(FILES_MIN, self._total // 2):
@@ -85,5 +85,5 @@ class VolumeScans:
         for suspect in self.suspects:
             if suspect.files > total // 2:
                 suspect.is_scan = True
-                self.scanned = max(self.scanned, suspect.latest)
+                self.scanned = max(self.scanned, suspect.used_at)
         self.suspects.clear()

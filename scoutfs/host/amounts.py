@@ -155,7 +155,7 @@ def _scaled(text: str, digits: str, unit: int, wrong: BadValue) -> tuple[int, bo
     if re.fullmatch(r"[1-9][0-9]{0,2}\.[0-9]{3}", digits):
         fraction = digits.rstrip("0").rstrip(".") if digits.endswith("0") else f"{digits}0"
         meant = digits.replace(".", "") + (f" or {fraction}" if unit > 1 else "")
-        raise BadValue(f"'{text}' is ambiguous, because a dot can separate thousands: write {meant}")
+        raise BadValue(f"'{text}' is ambiguous, because a dot can separate thousands: write the number as {meant}")
     if unit == 1 and "." in digits:
         raise wrong
     numerator, denominator = _fraction(text, digits)

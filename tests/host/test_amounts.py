@@ -50,7 +50,7 @@ MEANINGS = {
 REFUSALS = {
     parse_number: {"010": "write 10", "1K": "such as", "1.0": "such as", "1,000": "such as", str(2**64): "between"},
     parse_count: {
-        "100.000": "write 100000",
+        "100.000": "write the number as 100000",
         "1.5": "such as",
         "1,5M": "no comma",
         "1MiB": "such as",
@@ -60,7 +60,7 @@ REFUSALS = {
         "010G": "write 10",
         "1,5G": "no comma",
         "1,500G": "no comma",
-        "1.500G": "write 1500 or 1.5",
+        "1.500G": "write the number as 1500 or 1.5",
         **dict.fromkeys(("1Garbage", "80Mfoo", "G", "1.5", "1 000", "1G1M", "1iB"), "such as"),
         "16E": "too large",
         "0.0001K": "less than one byte",

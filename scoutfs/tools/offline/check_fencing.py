@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
+from functools import partial
 from typing import cast
 
 from scoutfs.errors import ScoutfsError
@@ -123,7 +124,7 @@ def _parser() -> CommandParser:
     parser.add_argument("--restart", action="store_true", help="prompt you to restart the storage, then check the keys")
     parser.add_argument(
         "--timeout",
-        type=parse_seconds,
+        type=partial(parse_seconds, least=0),
         default=300.0,
         metavar="DURATION",
         help="time to wait for the other host (default 5min)",
