@@ -142,7 +142,8 @@ class QueueReleaser:
             if not self._blocked and now - forgiven_at > PAUSE_MAX:
                 self._forgive()
                 forgiven_at = now
-            limit = PAUSE_MAX if not self._blocked else BLOCKED_PAUSE_MAX if self._error else 0.0
+            has_waiters = self._blocked or self._holds.held
+            limit = PAUSE_MAX if not has_waiters else BLOCKED_PAUSE_MAX if self._error else 0.0
             if now - paused_at < min(pause, limit):
                 continue
             has_failed = False
