@@ -79,7 +79,10 @@ async def evict_retired(operations: Operations, own_calls: OwnCalls) -> None:
 
     Notifications cannot address a retired inode, so the kernel has to drop all unused inodes of the mount.
     """
-    while operations.retired:
+    if not operations.retired:
+        return
+    # A FORGET does not say whether it is for a retired inode or its successor, so the counts cannot show the end.
+    while True:
         closed = trio.Event()
         operations.retired_closed = closed
         await trio.sleep(EVICT_DELAY)

@@ -267,6 +267,7 @@ def a_file_that_was_open_is_freed(hosts: Hosts) -> None:
         assert (top / "rotated").stat().st_size == 8 << 20
         free = os.statvfs(other).f_bfree
         (other / "rotated").unlink()
+        assert not (top / "rotated").exists()  # the kernel now forgets the new inode, before the retired one
     wait_until(lambda: os.statvfs(other).f_bfree >= free + 2000, "the deletion", 60)
 
 
