@@ -25,7 +25,7 @@ class Pass:
     is_scan: it has been found to cover most files
     """
 
-    __slots__ = ("files", "is_scan", "used_at", "number", "series")
+    __slots__ = ("files", "is_scan", "number", "series", "used_at")
 
     def __init__(self, series: _Series, number: int) -> None:
         self.series = series

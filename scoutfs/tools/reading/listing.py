@@ -38,7 +38,7 @@ def sorted_rows(rows: Iterable[Row], order: str | None, *, reverse: bool = False
 
 
 def format_rows(
-    rows: list[Row], args: argparse.Namespace, quote: Quote, target: Callable[[Row], bytes], now_ns: int
+    rows: Sequence[Row], args: argparse.Namespace, quote: Quote, target: Callable[[Row], bytes], now_ns: int
 ) -> Iterator[bytes]:
     """Yield a line for each row, with columns aligned across the rows.
 
