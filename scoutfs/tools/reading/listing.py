@@ -2,7 +2,7 @@
 
 import argparse
 import stat
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from scoutfs.files.inode import Inode
