@@ -10,6 +10,7 @@ from hypothesis import settings
 from tests import kernel_images
 from tests.budget import SOAK, examples
 from tests.shards import SHARD_HELP, WHOLE, parse_shard
+from tests.signals import interrupt_on_sigterm
 from tests.tiers import OneTier, Tier, deselect
 
 # The duration of an example depends on the load of the machine, so there is no deadline.  Only soak runs search for new
@@ -40,6 +41,7 @@ def restore_signals() -> None:
 def pytest_configure(config: pytest.Config) -> None:
     """Prepare the process; refuse to rewrite transcripts in CI, where no user reviews the difference."""
     restore_signals()
+    interrupt_on_sigterm()
     # Thousands of collected tests stay in memory, and the default thresholds make the collector visit them too often.
     gc.set_threshold(50_000, 20, 50)
     # before xdist starts its workers; pytest removes old temporary folders, also those of runs that were killed

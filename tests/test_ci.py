@@ -74,6 +74,25 @@ def test_the_quick_tier_ends_with_what_it_has_left_out(tmp_path: Path, option: s
     assert run_sample(tmp_path, "--tier=quick", option).splitlines()[-1].startswith(f"Left out: {counts} tests")
 
 
+TERMINATED = """
+import pathlib, signal, pytest
+@pytest.fixture
+def resource():
+    yield
+    signal.raise_signal(signal.SIGTERM)  # timeout(1) sends two
+    pathlib.Path(__file__).with_name("cleaned").touch()
+def test_it(resource): signal.raise_signal(signal.SIGTERM)
+"""
+
+
+def test_fixtures_clean_up_after_sigterm(tmp_path: Path) -> None:
+    (sample := tmp_path / "test_sample.py").write_text(TERMINATED)
+    options = ["-c", "pyproject.toml", "-p", "tests.conftest", f"--rootdir={tmp_path}", f"--basetemp={tmp_path}/tmp"]
+    done = subprocess.run([sys.executable, "-m", "pytest", *options, sample], cwd=ROOT, check=False, timeout=100)
+    assert done.returncode == pytest.ExitCode.INTERRUPTED
+    assert (tmp_path / "cleaned").exists()
+
+
 def test_hosted_ci_runs_the_same_script() -> None:
     assert "\n      - run: .ci/run\n" in (ROOT / ".github/workflows/ci.yml").read_text()
 

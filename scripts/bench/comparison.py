@@ -19,6 +19,7 @@ from pathlib import Path
 
 from scoutfs.host.paths import sync_directory
 from tests.mounted.cluster import Cluster, Mount, Volume, at_once, wait_until
+from tests.signals import interrupt_on_sigterm
 
 ROWS_VARIABLE = "SCOUTFS_BENCH_ROWS"
 """Environment variable with the file that takes results as lines of JSON."""
@@ -134,7 +135,8 @@ def acting_as(uid: int) -> Iterator[None]:
 
 @contextlib.contextmanager
 def temporary_directory(below: str | None = None) -> Iterator[Path]:
-    """Yield a new directory that all users may enter, and remove it at the end."""
+    """Yield a new directory that all users may enter, and remove it at the end, also after SIGTERM."""
+    interrupt_on_sigterm()
     with tempfile.TemporaryDirectory(prefix="scoutfs-bench-", dir=below) as name:
         os.chmod(name, 0o755)
         yield Path(name)
