@@ -1,4 +1,4 @@
-"""What commands share around their parser: `-m META DATA`, and the error messages and exit statuses (spec 01 §6.2)."""
+"""Conventions of the command lines: `-m META DATA`, and the error messages and exit statuses (spec 01 §6.2)."""
 
 import os
 import re

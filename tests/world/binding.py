@@ -1,4 +1,4 @@
-"""What pyfuse3 and its relay do for `.scoutfs`, on a simulated host.  A process can have only one real pyfuse3."""
+"""Stand-in for pyfuse3 and its relay on a simulated host, because a process can have only one real pyfuse3."""
 
 import os
 import struct

@@ -28,7 +28,7 @@ LATENCY, RATE = 0.01, 4 * MIB
 BASE_BOUND = 3.0
 """Seconds that any call may take."""
 BOUND_PER_BYTE = 8 / RATE
-"""What each byte of a call adds: the space for it is copied and checked, and shared with the other programs."""
+"""Seconds that each byte adds to a call: its space is copied and checked, and shared with the other programs."""
 OUTAGE = 12.0
 """Seconds for which the target is down."""
 RECOVERY = 60.0

@@ -255,22 +255,20 @@ class QueueReleaser:
         """Return the free bytes at `release-above`."""
         return decisions.excess(0, self._total, self._volume.policy.release_above)
 
+    def _rank(self) -> ReleaserRank:
+        if self.is_leading:
+            return ReleaserRank.LEADING
+        return ReleaserRank.ABLE if self._volume.has_cluster_locks else ReleaserRank.WITHOUT_LOCKS
+
     def _exchange(self, refused: int = 0, refused_id: int = 0) -> None:
         volume = self._volume
-        rank = (
-            ReleaserRank.LEADING
-            if self.is_leading
-            else ReleaserRank.ABLE
-            if volume.has_cluster_locks
-            else ReleaserRank.WITHOUT_LOCKS
-        )
         with self._talking:
             watermark = self._watermark() // BLOCK_SIZE
             rate = self.pipeline.rate // BLOCK_SIZE or int(watermark / ONSET)
             if self._error or self._is_in_vain or not self.is_leading:
                 rate = 0
             report = volume.serve_space(
-                SpacePlan(self._token, watermark, rate, refused, refused_id, rank, self._holds.held)
+                SpacePlan(self._token, watermark, rate, refused, refused_id, self._rank(), self._holds.held)
             )
             self._has_queue = report is not None
             self._report = report or self._local_report()

@@ -49,7 +49,6 @@ class SpaceRequests:
     def __init__(self, client: Client, transactions: Transactions, on_grant: Callable[[int], None]) -> None:
         self._on_grant = on_grant
         self.state = SpaceState.NONE
-        self.is_rationed = False
         self._client = client
         self._transactions = transactions
         self._ids = itertools.count(1)
@@ -61,6 +60,11 @@ class SpaceRequests:
         """Blocks that were granted beyond their requests' needs.  Any small write may take them without asking."""
         self._changed = trio.Event()
         self._blocked = trio.Event()
+
+    @property
+    def is_rationed(self) -> bool:
+        """True while programs need a grant to allocate blocks."""
+        return SpaceState.RATIONED in self.state
 
     @property
     def lacks_queue(self) -> bool:
@@ -167,7 +171,6 @@ class SpaceRequests:
             self._spare = 0
             self._transactions.want_commit()  # shows the releaser what this node has written
         self.state = state
-        self.is_rationed = SpaceState.RATIONED in state
 
     def _listed(self) -> list[SpaceRequest]:
         """Return the requests that fit into a message: recalls first, and only the oldest of each file."""

@@ -1,4 +1,4 @@
-"""What a failed fallocate gives back, and preallocated blocks in `st_blocks`, on a volume in memory."""
+"""The blocks that a failed fallocate gives back, and preallocated blocks in `st_blocks`, on a volume in memory."""
 
 import errno
 import os
