@@ -364,7 +364,7 @@ def _problems(config: Config, devices: Sequence[str] | None) -> Iterator[str]:
             yield from _interpreter_problems(config.command, start)
         if _RUNS_TABLE not in start:
             if devices is not None:
-                _log(f"{config.command} has no table, so only a fence can show whether it works: use --test")
+                _log_error(f"{config.command} has no table, so only a fence can show whether it works: use --test")
             return
         if len(config.arguments.split()) != 1:
             raise ScoutfsError(f"{_PREFIX}RUN_ARGS must be the path of the table, without spaces")

@@ -292,7 +292,9 @@ def test_check_prints_the_configuration_like_the_upstream_daemon(
     )
     monkeypatch.setenv("SCOUTFS_FENCED_CONFIG_FILE", str(host.config))
     assert main(["--check"]) == 0
-    ours = [line.partition("] ")[2] for line in capsys.readouterr().out.splitlines()]
+    printed = capsys.readouterr()
+    assert f"{command} has no table" in printed.err
+    ours = [line.partition("] ")[2] for line in printed.out.splitlines()]
     recorded = [line.partition("] ")[2] for line in RECORDED.read_text().splitlines()[:5]]
     expected = [
         line.replace("/etc/scoutfs/scoutfs-fenced.conf", str(host.config)).replace(
