@@ -8,6 +8,7 @@ The modules:
     handlers             interfaces that the handlers implement
     init_flags           the features that we choose in FUSE_INIT
     notify               notifications to the kernel
+    load                 counters of requests and bytes, in total and by caller
     backlog              a fair queue for reads and direct writes
     shares               how much direct I/O of one user may be in progress
     spool                the data of unanswered writes, in memory or in a file

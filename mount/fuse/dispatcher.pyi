@@ -5,11 +5,14 @@ from typing import Any
 
 import trio
 
+from scoutfs.mount.fuse.load import Load
+
 def error_number(errors: Any, request: object, error: Exception) -> int: ...
 
 class Dispatcher:
     buffer: Any
     handles: dict[int, Any]
+    load: Load
     mapped: object
     root_guard: object
     caches_listings: bool

@@ -24,6 +24,7 @@ from posix.time cimport CLOCK_MONOTONIC, clock_gettime, timespec
 from posix.uio cimport iovec, writev
 from posix.unistd cimport read as read_from
 
+from scoutfs.mount.fuse.load cimport Load
 from scoutfs.mount.fuse.protocol cimport *
 
 import os
@@ -187,6 +188,7 @@ cdef class _Row:
 
     cdef str name
     cdef Result result
+    cdef bint is_read, is_timed
     cdef object for_volume, for_control
     cdef uint64_t[BUCKETS] counts
     cdef double seconds
@@ -259,6 +261,7 @@ cdef class Dispatcher:
     root_guard: `RootGuard`, or None
     caches_listings: Linux may cache listings, and the dispatcher answers opendir(3) itself, with the handle 0
     handles: open files and directories by file handle.  Handles are never 0, and count up from `last_handle`.
+    load: counters of the requests for the volume's files
     last_retired: the last handle that was issued before the node most recently rejoined
     turn: see `TURN`
     parks_from: monotonic time in seconds before which no read is parked
@@ -267,6 +270,7 @@ cdef class Dispatcher:
     cdef readonly _Memory buffer
     cdef readonly dict handles
     cdef public object mapped, root_guard
+    cdef public Load load
     cdef public bint caches_listings
     cdef int _fd
     cdef size_t _max_write
@@ -292,11 +296,12 @@ cdef class Dispatcher:
         self._control_ino, self._control_name = control
         self._backlog, self._spool = backlog, spool
         self._direct, self._parked, self.turn = direct, [], TURN
-        self._parked_in_flight = inflight.parked
+        self._parked_in_flight, self.load = inflight.parked, Load()
         self.buffer, self.handles, self._rows, self._named = _Memory(max_write), {}, {}, {}
         for opcode, (name, result) in TABLE.items():
             row = self._rows[opcode] = self._named.setdefault(name, _Row())
-            row.name, row.result = name, result
+            row.name, row.result, row.is_read = name, result, name == "read"
+            row.is_timed = name not in ("setlkw", "ioctl")  # these wait for other programs, or for work
             row.for_volume, row.for_control = handlers(name)
 
     def latencies(self):
@@ -366,10 +371,10 @@ cdef class Dispatcher:
         if row is None:
             self._send(request, errno.ENOSYS)
             return True
-        if self.caches_listings and self._answers_listing(opcode, request):
-            _count(row, begun)
-            return True
         request.name, request.arguments, request.is_control = row.name, (), request.ino >= self._control_ino
+        if self.caches_listings and self._answers_listing(opcode, request):
+            self._count(row, request, begun)
+            return True
         try:
             request.arguments = self._decode(opcode, request)
             if self._has_to_wait(opcode, request, begun):
@@ -455,8 +460,24 @@ cdef class Dispatcher:
     cdef int _answered(self, _Row row, Request request, double begun) except -1:
         if row.result == COUNT and request.arguments and self._spool is not None and not request.is_control:
             self._spool.release(request, request.arguments[2])
-        _count(row, begun)
+        self._count(row, request, begun)
         return 0
+
+    cdef void _count(self, _Row row, Request request, double begun) noexcept:
+        cdef double latency = _now() - begun
+        cdef int bucket = 0
+        while bucket < BUCKETS - 1 and bounds[bucket] < latency:
+            bucket += 1
+        row.counts[bucket] += 1
+        row.seconds += latency
+        if not request.is_control and row.result != NO_REPLY:
+            self.load.add(
+                request.uid,
+                request.pid,
+                request.size if row.is_read else 0,
+                request.size if row.result == COUNT else 0,
+                latency if row.is_timed else 0,
+            )
 
     # -- backlog -------------------------------------------------------------------------------------------------------
 
@@ -791,11 +812,13 @@ cdef class Dispatcher:
             self._send(request, 0, &offset, sizeof(offset))
         elif kind == COUNT or kind == SIZED_DATA and not request.size:
             count = fuse_write_out(result if kind == COUNT else len(result), 0)
+            request.size = count.size  # for `_count`
             self._send(request, 0, &count, sizeof(count))
         elif kind == SIZED_DATA and len(result) > request.size:
             self._send(request, errno.ERANGE)
         elif kind != NO_REPLY:
             PyObject_GetBuffer(result, &view, PyBUF_SIMPLE)
+            request.size = view.len  # for `_count`
             try:
                 self._send(request, 0, view.buf, view.len)
             finally:
@@ -950,12 +973,3 @@ cdef double _now() noexcept nogil:
     cdef timespec now
     clock_gettime(CLOCK_MONOTONIC, &now)
     return now.tv_sec + now.tv_nsec * 1e-9
-
-
-cdef void _count(_Row row, double begun) noexcept:
-    cdef double latency = _now() - begun
-    cdef int bucket = 0
-    while bucket < BUCKETS - 1 and bounds[bucket] < latency:
-        bucket += 1
-    row.counts[bucket] += 1
-    row.seconds += latency

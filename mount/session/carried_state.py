@@ -6,6 +6,7 @@ from typing import Any
 
 from scoutfs.mount.control.tree import ControlTree, Directory
 from scoutfs.mount.file_locks.lost import HoldingProcess
+from scoutfs.mount.fuse.load import Load
 from scoutfs.mount.readwrite.lost_changes import LostChanges
 
 
@@ -38,6 +39,8 @@ class CarriedState:
     """Inode numbers of the control files, which Linux may still have cached."""
     lost_changes: LostChanges = field(default_factory=LostChanges)
     """Changes that the fences have discarded."""
+    load: Load = field(default_factory=Load)
+    """Counters of the answered requests."""
     fences: int = 0
     """Number of nodes that were fenced."""
     pause: float = 0.0

@@ -146,6 +146,7 @@ def build_node(
         lost_changes=carried.lost_changes,
         oldest_write=access.oldest_write,
     )
+    operations.raw_handler.load = carried.load
     frontend = Frontend(mount, access, operations, retirement)
 
     # The end after a fence.
