@@ -20,6 +20,7 @@ NEED_A_MOUNT = [
     "archive adopt {}",
     "archive collect -n {}",
     "archive init {} s3://bucket copy-after=1h",
+    "archive key {} file",
     "archive restore {} s3://bucket",
     "archive serve {}",
     "archive set {} copy-after=1h",
@@ -89,7 +90,7 @@ ACT_ON_FILES = {
     *(f"archive {action}" for action in ("ls", "copy", "release", "recall", "verify", "resolve", "pin", "skip")),
     "archive undelete",
 }
-NO_VOLUME = {"cluster", "key", "run"}
+NO_VOLUME = {"archive decrypt", "cluster", "key", "run"}
 
 
 class Parsed(BaseException):

@@ -3,7 +3,7 @@
 import errno
 import os
 import secrets
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -11,7 +11,8 @@ from scoutfs.api import ScoutfsError
 from scoutfs.archive.catalog import catalog, index
 from scoutfs.archive.catalog.catalog import CatalogHead, CatalogKeeper
 from scoutfs.archive.catalog.rows import DamagedCatalog
-from scoutfs.archive.files import marks
+from scoutfs.archive.catalog.timeline import Timeline
+from scoutfs.archive.files import key_note, marks
 from scoutfs.archive.files.lock_files import PACKS, RECORDS, ROOT_INO
 from scoutfs.archive.files.marks import ArchiveState
 from scoutfs.archive.files.policy import END_HOLD, Policy
@@ -19,14 +20,23 @@ from scoutfs.archive.files.scanner import FileMarker, Scanner, readable_files
 from scoutfs.archive.files.volume import ArchivedVolume, open_target
 from scoutfs.archive.jobs import audit
 from scoutfs.archive.jobs.reconcile import reconcile
-from scoutfs.archive.targets.targets import MARKER, ObjectExists, Target, TargetError
+from scoutfs.archive.targets.cipher import ArchiveKey
+from scoutfs.archive.targets.targets import MARKER, Target, TargetError
 from scoutfs.host.paths import file_type
 
 
-def init(volume: ArchivedVolume, url: str, settings: Sequence[str], *, force: bool = False) -> None:
+def init(
+    volume: ArchivedVolume,
+    url: str,
+    settings: Sequence[str],
+    *,
+    force: bool = False,
+    save_key: Callable[[ArchiveKey], None] | None = None,
+) -> None:
     """Set up a new archive: test the target at `url`, then store the policy on the volume.  Raises ScoutfsError.
 
     force: replace an existing archive, provided that no file depends on it
+    save_key: if given, the archive is encrypted; this function must store the recovery key durably, or raise an error
     """
     with volume.locked(PACKS), volume.locked(RECORDS):
         if volume.stored_policy:
@@ -36,19 +46,30 @@ def init(volume: ArchivedVolume, url: str, settings: Sequence[str], *, force: bo
             remedy = "run scoutfs archive restore --merge DIR TARGET; only if that archive is gone, add --force here"
             raise ScoutfsError(f"{text}: {remedy}", errno.EEXIST)
         # Reuse the name from an interrupted attempt, which may already have written its marker to the target.
-        name = volume.note("init").get("archive") or secrets.token_hex(8)
-        policy = Policy(name, url).changed(settings)
-        target = _checked_target(volume, policy)
+        earlier = volume.note("init").get("archive", "")
+        key = volume.key(earlier)
+        if bool(key) != bool(save_key):
+            key = ArchiveKey.new() if save_key else None
+            name = key.archive if key else secrets.token_hex(8)
+        else:
+            name = earlier or secrets.token_hex(8)
+        policy = Policy(name, url, is_encrypted=bool(key)).changed(settings)
+        target = _checked_target(volume, policy, key)
         taken = (
             f"{url} holds the archive of another volume: choose another location, or restore it with scoutfs archive"
             " restore DIR TARGET"
         )
-        if target.marker() not in ("", name) or any(target.list("catalog")) or any(target.list("packs")):
+        found = target.marker().partition(" ")[0]
+        if found not in ("", earlier) or any(target.list("catalog")) or any(target.list("packs")):
             raise ScoutfsError(taken, errno.EEXIST)
+        if found not in ("", name):
+            target.delete(MARKER)
         volume.set_note("init", archive=name)
         volume.sync()
-        with suppress(ObjectExists):
-            target.put(MARKER, [f"{name}\n".encode()])
+        if key and save_key:
+            volume.set_key(key, is_tried=False)
+            save_key(key)
+        target.put_marker()
         target.check()
         target.test()
         for note in ("init", "catalog", "collect", "scrub", "restore"):
@@ -56,7 +77,30 @@ def init(volume: ArchivedVolume, url: str, settings: Sequence[str], *, force: bo
         volume.set_note("head", **CatalogHead(0, 1, secrets.token_hex(8))._asdict())
         volume.set_hidden(ROOT_INO, {marks.REPAIRED: None})  # there is no catalog to compare the volume with
         volume.set_policy(policy)
+        for note in volume.notes(key_note.NOTES).keys() - {key_note.NOTES + name}:
+            volume.remove_note(note)
         catalog.append(volume, ())
+
+
+def try_key(volume: ArchivedVolume, key: ArchiveKey) -> bool:
+    """Decrypt a part of the catalog with a recovery key, and note that it works.  Raises ScoutfsError.
+
+    Return True if the volume had lost its key.  It gets it back even if the target is out of reach.
+    """
+    policy = volume.policy
+    if not policy.is_encrypted:
+        raise ScoutfsError(f"the archive of {volume.name} is not encrypted, so it has no key", errno.EINVAL)
+    if key.archive != policy.archive:
+        text = f"wrong key: it belongs to the archive {key.archive}, but {volume.name} has the archive {policy.archive}"
+        raise ScoutfsError(text, errno.EKEYREJECTED)
+    was_lost = volume.key(policy.archive) is None
+    if was_lost:
+        volume.set_key(key, is_tried=False)
+    timeline = Timeline(open_target(policy, key), volume.clock.now())
+    if not any(timeline.headers_back(timeline.last_at(None))):
+        raise ScoutfsError(f"the key is right, but {policy.target} has no intact catalog", errno.EBADMSG)
+    volume.set_key(key, is_tried=True)
+    return was_lost
 
 
 def change(volume: ArchivedVolume, settings: Sequence[str], *, force: bool = False) -> None:
@@ -74,7 +118,7 @@ def change(volume: ArchivedVolume, settings: Sequence[str], *, force: bool = Fal
             return
     with volume.locked(PACKS), volume.locked(RECORDS):
         policy = volume.policy.changed(settings)
-        target = _checked_target(volume, policy)
+        target = _checked_target(volume, policy, volume.key(policy.archive))
         target.check()
         if not force:
             _check_mirror(volume, target)
@@ -157,6 +201,15 @@ def update_marks(volume: ArchivedVolume, inos: Iterable[int]) -> None:
         marker.mark(file)
 
 
+def is_on_volume(volume: ArchivedVolume, place: Path) -> bool:
+    """Return True if a directory, given without symbolic links, is on any mount of the volume."""
+    fsid = (volume.root / ".scoutfs/fsid").read_text()
+    # Another mount of the same volume has a different st_dev, so compare the fsids too.
+    fsid_files = (each / ".scoutfs/fsid" for each in (place, *place.parents))
+    is_same_mount = place.stat().st_dev == volume.root.stat().st_dev
+    return is_same_mount or any(file_type(path) and path.read_text() == fsid for path in fsid_files)
+
+
 def _check_mirror(volume: ArchivedVolume, mirror: Target) -> None:
     """Raise ScoutfsError unless `mirror` can restore the volume and has every object that is on the old target."""
     head = CatalogHead(**volume.note("head"))
@@ -206,16 +259,11 @@ def _check_unneeded(volume: ArchivedVolume, force: bool) -> None:
         raise ScoutfsError(f"{count} offline files need {volume.policy.target}: recall or delete them", errno.EBUSY)
 
 
-def _checked_target(volume: ArchivedVolume, policy: Policy) -> Target:
+def _checked_target(volume: ArchivedVolume, policy: Policy, key: ArchiveKey | None) -> Target:
     if policy.target.startswith("/"):
         if not os.path.isdir(policy.target):
             remedy = "create it, or mount its storage; write an S3 target as s3://BUCKET/PREFIX"
             raise ScoutfsError(f"{policy.target} is not a directory: {remedy}", errno.ENOENT)
-        fsid = (volume.root / ".scoutfs/fsid").read_text()
-        place = Path(policy.target).resolve()
-        # Another mount of the same volume has a different st_dev, so compare the fsids too.
-        fsid_files = (each / ".scoutfs/fsid" for each in (place, *place.parents))
-        is_same_mount = place.stat().st_dev == volume.root.stat().st_dev
-        if is_same_mount or any(file_type(path) and path.read_text() == fsid for path in fsid_files):
+        if is_on_volume(volume, Path(policy.target).resolve()):
             raise ScoutfsError(f"{policy.target} is on the volume itself: choose other storage")
-    return open_target(policy, volume.logged_upload)
+    return open_target(policy, key, volume.logged_upload)

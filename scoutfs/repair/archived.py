@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 
 from scoutfs.api import Description
-from scoutfs.archive.files import marks
+from scoutfs.archive.files import key_note, marks
 from scoutfs.archive.files.marks import RECORD, REPAIRED, ArchiveState
 from scoutfs.archive.files.policy import XATTR, Policy
 from scoutfs.archive.targets.packs import CopyRecord
@@ -24,6 +24,10 @@ _WITHOUT_COPY = frozenset(marks.total_name(0, state) for state in (ArchiveState.
 _COMPARE = (
     "the volume has an archive: mount it, run 'scoutfs archive verify DIR', and then 'scoutfs archive status DIR',"
     " which names the files that need a decision"
+)
+_PUT_KEY_BACK = (
+    "the key of the archive is lost: mount the volume, and first run 'scoutfs archive key DIR FILE' with the recovery"
+    " key"
 )
 _REATTACH = (
     "the settings of the archive are lost: before those commands, run 'scoutfs archive restore --merge DIR TARGET' and"
@@ -45,10 +49,12 @@ class ArchiveEvidence:
         self._policy: Policy | None = None  # None if the policy is lost or invalid
         self._is_marked = False  # True if the root directory already has the REPAIRED attribute
         self._is_archived = False  # True once a policy or an archive record has been seen
+        self._keys = set[bytes]()  # names of the xattrs that hold a key
 
     def take(self, ino: int, xattrs: Mapping[bytes, bytes]) -> None:
         """Examine the archiver's xattrs on the next inode."""
         self._is_archived |= RECORD in xattrs
+        self._keys.update(filter(key_note.is_secret, xattrs))
         if ino != ROOT:
             return
         self._is_marked = REPAIRED in xattrs
@@ -94,7 +100,10 @@ class ArchiveEvidence:
         """Return the next steps for the administrator."""
         if not self._is_archived:
             return []
-        return [_COMPARE] if self._policy else [_COMPARE, _REATTACH]
+        if self._policy is None:
+            return [_COMPARE, _REATTACH]
+        has_key = any(name.endswith(self._policy.archive.encode()) for name in self._keys)
+        return [_PUT_KEY_BACK, _COMPARE] if self._policy.is_encrypted and not has_key else [_COMPARE]
 
     def _is_current(self, inode: Inode, xattrs: Mapping[bytes, bytes]) -> bool:
         record = CopyRecord.parse(xattrs.get(RECORD, b""))

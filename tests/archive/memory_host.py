@@ -73,7 +73,7 @@ class MemoryHost:
     def store(self, url: str) -> MemoryStore:
         return self.stores.setdefault(url, MemoryStore(self.clock.target_now, self.step))
 
-    def open_target(self, policy: Policy, upload_log: object = None) -> MemoryTarget:
+    def open_storage(self, policy: Policy, upload_log: object = None) -> MemoryTarget:
         return MemoryTarget(self.store(policy.target), policy.target, policy.archive)
 
     @contextmanager
@@ -101,7 +101,7 @@ class MemoryHost:
     @contextmanager
     def installed(self) -> Iterator[None]:
         """Make the archiver run on this host, with random names that are the same in each run."""
-        replacements = {"os": self.os, "open_target": self.open_target}
+        replacements = {"os": self.os, "open_storage": self.open_storage}
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(secrets, "token_bytes", Random(0).randbytes)
             patch.setattr(conflicts, "open", self.os.fdopen, raising=False)

@@ -11,8 +11,11 @@ from pathlib import Path
 import pytest
 
 from scoutfs.archive.files.contents import PackReader
+from scoutfs.archive.files.policy import Policy
+from scoutfs.archive.files.volume import open_target
 from scoutfs.archive.jobs import copier, pipeline, recall, releaser
 from scoutfs.archive.targets import cold, packs, retries, s3, s3_client
+from scoutfs.archive.targets.cipher import ArchiveKey
 from scoutfs.archive.targets.s3 import S3Target
 from scoutfs.archive.targets.targets import ColdObject, ObjectExists, TargetError, no_upload_log
 from tests.archive.memory_host import MemoryHost
@@ -49,7 +52,7 @@ def target(bucket: ScriptedBucket) -> S3Target:
 def site(bucket: ScriptedBucket) -> Iterator[ArchiveModel]:
     """Yield a volume in memory whose archive is in the bucket."""
     host = MemoryHost()
-    host.open_target = lambda policy, log=no_upload_log: S3Target("s3://bucket", policy.archive, bucket.url, log)
+    host.open_storage = lambda policy, log=no_upload_log: S3Target("s3://bucket", policy.archive, bucket.url, log)
     with host.installed():
         yield ArchiveModel(host, "release-min-size=0")
 
@@ -149,6 +152,17 @@ def test_an_upload_for_a_waiting_program_outlasts_an_outage(bucket: ScriptedBuck
     assert bucket.uploads == {}
 
 
+def test_an_encrypted_upload_has_equal_parts_and_repeats_the_same_bytes(bucket: ScriptedBucket):
+    key = ArchiveKey.new()
+    target = open_target(Policy(key.archive, "s3://bucket", bucket.url, is_encrypted=True), key)
+    bucket.rule = refusing("part", ERROR, 4)
+    target.put("name", [DATA[:700], DATA[700:]], 100)
+    parts = [(it.query["partNumber"], it.body) for it in bucket.requests if it.operation == "part"]
+    assert (len(parts), len(set(parts))) == (10, 6)
+    assert not any(header.lower().startswith("x-amz-meta") for it in bucket.requests for header in it.headers)
+    assert (b"".join(target.get("name", 1000, 50)), bucket.count("get")) == (DATA[1000:1050], 1)
+
+
 @pytest.mark.parametrize("is_moved", [False, True])
 def test_a_waiting_upload_shows_its_error_and_can_be_ended(bucket: ScriptedBucket, target: S3Target, is_moved: bool):
     def chunks() -> Iterator[bytes]:
@@ -157,9 +171,9 @@ def test_a_waiting_upload_shows_its_error_and_can_be_ended(bucket: ScriptedBucke
         while "InternalError" not in target.stall:
             assert time.monotonic() < deadline
             time.sleep(0.01)
-        target.is_replaced = is_moved
         if not is_moved:
             raise KeyboardInterrupt
+        target.retire()
 
     bucket.rule, begun = refusing("part", ERROR), time.monotonic()
     with pytest.raises(TargetError if is_moved else KeyboardInterrupt):

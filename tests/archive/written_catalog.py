@@ -177,6 +177,9 @@ class DirectoryVolume:
     def set_note(self, name: str, **fields: Any) -> None:
         self._notes[name] = fields
 
+    def key(self, archive: str) -> None:
+        return None
+
     def quota_rules(self) -> list[Rule]:
         return []
 

@@ -25,7 +25,7 @@ from scoutfs.files.namespace.create import create
 from scoutfs.files.xattr.writing import set_xattr
 from scoutfs.format.extent import ExtentFlag
 from scoutfs.format.keys import FsType, Key, Zone
-from scoutfs.repair.archived import without_gaps
+from scoutfs.repair.archived import ArchiveEvidence, without_gaps
 from scoutfs.repair.extents import FileExtent
 from scoutfs.repair.repair import Repaired
 from scoutfs.repair.suspect_inodes import Reason
@@ -303,3 +303,11 @@ def test_preallocated_blocks_within_the_size_become_offline() -> None:
         (5, 2, 82, UNWRITTEN),
         (9, 1, 90, UNWRITTEN),
     ]
+
+
+@pytest.mark.parametrize(("note", "is_lost"), [(ARCHIVE, False), ("b" * 16, True)])
+def test_a_repair_says_if_the_key_of_the_archive_is_lost(note: str, is_lost: bool):
+    evidence = ArchiveEvidence(1, 1, bytes)
+    evidence.take(1, {XATTR: Policy(ARCHIVE, "/archive", is_encrypted=True).build()})
+    evidence.take(2, {b"scoutfs.hide.archive.key." + note.encode(): b"{}"})
+    assert ("scoutfs archive key DIR FILE" in evidence.advice()[0]) == is_lost

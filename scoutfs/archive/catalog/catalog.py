@@ -16,12 +16,19 @@ from scoutfs.api import ScoutfsError, rule_text
 from scoutfs.archive.catalog import rows
 from scoutfs.archive.catalog.rows import CatalogHeader, CatalogRow, DamagedCatalog
 from scoutfs.archive.files import marks
-from scoutfs.archive.files.contents import ATTEMPTS
 from scoutfs.archive.files.inode_set import InodeSet
 from scoutfs.archive.files.lock_files import RECORDS, ROOT_INO
 from scoutfs.archive.files.scanner import ChangeFeed, has_changes_after, report_damage
 from scoutfs.archive.files.volume import ArchivedVolume
-from scoutfs.archive.targets.targets import NoSuchObject, ObjectExists, StoredObject, Target, TargetError
+from scoutfs.archive.targets.targets import (
+    ATTEMPTS,
+    DamagedObject,
+    NoSuchObject,
+    ObjectExists,
+    StoredObject,
+    Target,
+    TargetError,
+)
 
 ROWS_MAX = 5000
 """Maximum number of changed inodes per catalog object."""
@@ -69,6 +76,8 @@ def read(target: Target, number: int) -> tuple[CatalogHeader, Iterator[CatalogRo
     except NoSuchObject as error:
         target.check()
         raise DamagedCatalog(number, "it is missing") from error
+    except DamagedObject as error:
+        raise DamagedCatalog(number, error) from error
 
 
 def owned_head(volume: ArchivedVolume) -> CatalogHead:

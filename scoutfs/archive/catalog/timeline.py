@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from scoutfs.archive.catalog import catalog, rows
 from scoutfs.archive.catalog.rows import CatalogHeader, CatalogRow, DamagedCatalog
-from scoutfs.archive.targets.targets import NoSuchObject, Target
+from scoutfs.archive.targets.targets import DamagedObject, NoSuchObject, Target
 
 _HEADER_SIZE = 8192
 """Number of bytes to fetch for a header.  This is enough for all but the longest."""
@@ -95,7 +95,7 @@ class Timeline:
 
     def _header(self, number: int) -> CatalogHeader | None:
         # The header is a gzip member of its own, with a checksum, so the rows need not be fetched.
-        with suppress(NoSuchObject, DamagedCatalog, zlib.error):
+        with suppress(NoSuchObject, DamagedObject, DamagedCatalog, zlib.error):
             start = b"".join(self.target.get(rows.object_name(number), 0, _HEADER_SIZE))
             member = zlib.decompressobj(_GZIP)
             member.decompress(start)

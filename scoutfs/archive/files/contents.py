@@ -16,11 +16,17 @@ from scoutfs.archive.targets import packs
 from scoutfs.archive.targets.cold import ColdObjects
 from scoutfs.archive.targets.packs import BLOCK_SIZE, LINE_SIZE, PIECE_SIZE, Checksum, CopyRecord, Outline, Segment
 from scoutfs.archive.targets.read_ahead import ReadAhead
-from scoutfs.archive.targets.targets import ColdObject, NoSuchObject, Target, TargetError, UnreadableObject
+from scoutfs.archive.targets.targets import (
+    ATTEMPTS,
+    ColdObject,
+    DamagedObject,
+    NoSuchObject,
+    Target,
+    TargetError,
+    UnreadableObject,
+)
 from scoutfs.archive.targets.windows import ListWindows, PackWindows
 
-ATTEMPTS = 3
-"""Number of corrupt reads after which we blame the stored object rather than the transfer."""
 NO_COPY = "it is offline, but has no copy in this archive"
 
 
@@ -127,7 +133,10 @@ class PackReader:
         number, start = divmod(offset, packs.OBJECT_SIZE)
         count = min(length, packs.OBJECT_SIZE - start)
         windows = self._lists if is_list else self._windows
-        data = windows.read(packs.object_name(pack, number), start, start + count, self._get, keep=keep)
+        try:
+            data = windows.read(packs.object_name(pack, number), start, start + count, self._get, keep=keep)
+        except DamagedObject as error:
+            raise BadCopy(f"its copy is damaged: {error}") from error
         if count < length:  # the range continues in the next object
             data += self.read(pack, offset + count, length - count, keep=keep, is_list=is_list)
         return data
@@ -141,7 +150,8 @@ class PackReader:
         """Yield the objects of a copy that must be thawed.  Raises BadCopy if data is missing, and TargetError."""
         for number, name in enumerate(record.objects(), record.offset // packs.OBJECT_SIZE):
             try:
-                self._get(name, 0, 1)
+                with suppress(DamagedObject):  # the copy may be elsewhere in the object
+                    self._get(name, 0, 1)
             except ColdObject:
                 yield name
             except BadCopy:
@@ -162,6 +172,8 @@ class PackReader:
                 return b"".join(self.target.get(name, start, end - start))
             except ColdObject as error:
                 self._cold.add(name, error)
+                raise
+            except DamagedObject:
                 raise
             except TargetError as error:
                 self.target.check()

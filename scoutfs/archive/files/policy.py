@@ -71,6 +71,7 @@ class Policy(NamedTuple):
     scrub: percentage of the stored data that each audit reads
     fsid: volume that the policy belongs to; empty in policies of version 0.2.0
     hold: reason why nothing may be deleted from the archive; empty if there is no hold
+    is_encrypted: stored only if it is true, so that version 0.4.0 refuses just those archives
     """
 
     archive: str
@@ -84,6 +85,7 @@ class Policy(NamedTuple):
     scrub: int = 2
     fsid: str = ""
     hold: str = ""
+    is_encrypted: bool = False
 
     @classmethod
     def parse(cls, data: bytes | str) -> Policy:
@@ -100,7 +102,10 @@ class Policy(NamedTuple):
 
     def build(self) -> bytes:
         """Encode the policy."""
-        return json.dumps(self._asdict()).encode()
+        fields = self._asdict()
+        if not self.is_encrypted:
+            del fields["is_encrypted"]
+        return json.dumps(fields).encode()
 
     @property
     def location(self) -> tuple[str, str, str]:

@@ -21,12 +21,14 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from scoutfs.api import Description, MountedVolume, ScoutfsError
-from scoutfs.archive.files import lock_files
+from scoutfs.archive.files import key_note, lock_files
 from scoutfs.archive.files.clock import HostClock
 from scoutfs.archive.files.lock_files import FOLDER, PACKS, RECORDS, ROOT_INO, SERVICE
 from scoutfs.archive.files.marks import PREFIX
 from scoutfs.archive.files.policy import XATTR, Policy
 from scoutfs.archive.files.quotas import QuotaLimits, current_limits
+from scoutfs.archive.targets.cipher import ArchiveKey
+from scoutfs.archive.targets.encrypted import KEY_IS_LOST, EncryptedTarget, marker_of
 from scoutfs.archive.targets.targets import DirectoryTarget, Target, TargetError, UploadLog, no_upload_log
 lazy from scoutfs.archive.targets.s3 import S3Target
 
@@ -114,9 +116,23 @@ class ArchivedVolume(MountedVolume):
             policy = self.policy
             if self._target is None or self._target[0] != policy.location:
                 if self._target:
-                    self._target[1].is_replaced = True
-                self._target = policy.location, open_target(policy, self.logged_upload)
+                    self._target[1].retire()
+                self._target = policy.location, open_target(policy, self.key(policy.archive), self.logged_upload)
             return self._target[1]
+
+    def key(self, archive: str) -> ArchiveKey | None:
+        """Return the key of an encrypted archive, or None if the volume does not have it."""
+        return key_note.key_in(self.note(key_note.NOTES + archive), archive)
+
+    def set_key(self, key: ArchiveKey, *, is_tried: bool) -> None:
+        """Store and commit a key.  `is_tried` says that it has just come from a recovery key, and has worked."""
+        records = self.describe(self._lock_files[RECORDS])
+        if records is None or records.inode.uid or records.inode.mode & 0o077:
+            path = f"{self.name}/{FOLDER}/{RECORDS}"
+            remedy = "clear its retention flag, and give it to root with the mode 0600"
+            raise ScoutfsError(f"other users could read the key in {path}: {remedy}", errno.EPERM)
+        self.set_note(key_note.NOTES + key.archive, secret=key.secret.hex(), tried=self.clock.now() * is_tried)
+        self.sync()
 
     @contextmanager
     def locked(self, name: str) -> Iterator[None]:
@@ -293,8 +309,20 @@ def read_notes(records: Description | None, fsid: str, start: str) -> dict[str, 
     return {name: read_note(records, fsid, name) for name in names}
 
 
-def open_target(policy: Policy, upload_log: UploadLog = no_upload_log) -> Target:
-    """Create the `Target` object for a policy, without contacting the target.  Raises ScoutfsError."""
+def open_target(policy: Policy, key: ArchiveKey | None, upload_log: UploadLog = no_upload_log) -> Target:
+    """Create the `Target` object for a policy, without contacting the target.  Raises ScoutfsError.
+
+    Only the policy decides whether objects are encrypted, never the target.
+    """
+    if not policy.is_encrypted:
+        return open_storage(policy, upload_log)
+    if key is None:
+        raise TargetError(KEY_IS_LOST, errno.ENOKEY)
+    return EncryptedTarget(open_storage(policy._replace(archive=marker_of(policy.archive)), upload_log), key)
+
+
+def open_storage(policy: Policy, upload_log: UploadLog = no_upload_log) -> Target:
+    """Create the object for the directory or bucket of a policy, which shows objects as they are stored."""
     if policy.target.startswith("/"):
         return DirectoryTarget(policy.target, policy.archive)
     if not policy.target.startswith("s3://"):

@@ -30,7 +30,14 @@ from scoutfs.archive.jobs.expiry import CollectionPlan, FullRound, RoundLog
 from scoutfs.archive.jobs.reconcile import reconcile
 from scoutfs.archive.jobs.relocation import OtherPlace, needed_copy
 from scoutfs.archive.targets import packs
-from scoutfs.archive.targets.targets import ColdObject, ObjectExists, Target, TargetError, UnreadableObject
+from scoutfs.archive.targets.targets import (
+    ColdObject,
+    DamagedObject,
+    ObjectExists,
+    Target,
+    TargetError,
+    UnreadableObject,
+)
 from scoutfs.host.quoting import shown
 from scoutfs.host.sizes import size_text
 
@@ -301,8 +308,8 @@ class _Round:
                 continue
             self._used_lists.append(each.name)
             if numbered:
-                contents = b"".join(target.get(each.name))
-                found.update(contents.decode(errors="replace").split())
+                with suppress(DamagedObject):  # its packs are condemned again
+                    found.update(b"".join(target.get(each.name)).decode(errors="replace").split())
         return found
 
     def _delete(self, plan: CollectionPlan) -> None:
@@ -342,6 +349,9 @@ class _Round:
 
 def _is_warm(target: Target, pack: str) -> bool:
     """Return True if a pack can be read without thawing it from cold storage."""
-    with suppress(ColdObject):
+    try:
         return any(target.get(packs.object_name(pack, 0), 0, 1))
-    return False
+    except DamagedObject:
+        return True
+    except ColdObject:
+        return False

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from scoutfs.api import Description, MountedVolume
 from scoutfs.archive.catalog.catalog import READS_ONLY
-from scoutfs.archive.files import lock_files, marks, quotas
+from scoutfs.archive.files import key_note, lock_files, marks, quotas
 from scoutfs.archive.files.clock import HostClock
 from scoutfs.archive.files.comparison import RESOLVE
 from scoutfs.archive.files.contents import NO_COPY
@@ -32,6 +32,7 @@ from scoutfs.archive.files.volume import (
 )
 from scoutfs.archive.jobs import heartbeat, recall_meter
 from scoutfs.archive.jobs.heartbeat import Beat
+from scoutfs.archive.targets.encrypted import KEY_IS_LOST
 from scoutfs.host.paths import run_directory
 from scoutfs.host.quoting import printable
 
@@ -49,6 +50,9 @@ WAITING = "waiting"
 """Name under which the releaser reports a long wait for free space."""
 START = "run systemctl enable --now scoutfs-archive"
 RESTORE_INCOMPLETE = "the restore of this volume is incomplete: run it again"
+KEY_IS_UNTRIED = (
+    "the recovery key has never been tried: fetch it from where you keep it, and run scoutfs archive key DIR FILE"
+)
 STOPPED = "the archiver's jobs and the quota totals have stopped"
 
 
@@ -69,6 +73,8 @@ class ArchiveStatus(NamedTuple):
     recalled_by_user, recalled_by_program: the largest shares of that, as `bytes` with `uid` and `user`, or `program`
     is_led_by_module: True if the leader runs the kernel module, under which the background jobs get no file locks
     heartbeat_delay_secs: how late this host may learn of a heartbeat, because it cannot see the file locks of others
+    has_key: True if the volume has the key of its archive; None unless that is encrypted
+    key_tried_age: time since a recovery key has last decrypted the archive
     """
 
     policy: Policy | None
@@ -93,6 +99,8 @@ class ArchiveStatus(NamedTuple):
     recalled_by_program: list[dict[str, Any]]
     is_led_by_module: bool = False
     heartbeat_delay_secs: float = 0
+    has_key: bool | None = None
+    key_tried_age: float | None = None
 
     @property
     def idle_reason(self) -> str:
@@ -116,6 +124,8 @@ class ArchiveStatus(NamedTuple):
 
     def problems(self) -> Iterator[str]:
         """Yield a message for each condition that needs the administrator's attention."""
+        if self.has_key is False:
+            yield KEY_IS_LOST
         if self.idle_reason:
             yield self.idle_reason
         if self.policy and self.has_recaller is False and (self.worker or self.is_led_by_module):
@@ -129,7 +139,7 @@ class ArchiveStatus(NamedTuple):
                 yield f"no files are copied, because {text}"
             elif name == WAITING:
                 yield text
-            else:
+            elif text != KEY_IS_LOST:
                 yield f"{name} is failing on {host}: {text}" if host else f"{name} is failing: {text}"
         yield from {f"programs are waiting for {waiter['for']}" for waiter in self.waiters if waiter["is_fault"]}
         if self.is_late:
@@ -148,6 +158,8 @@ class ArchiveStatus(NamedTuple):
         if more > 0:
             yield f"{more} more files are in conflict with their copies: see scoutfs archive ls DIR"
         yield from self.findings
+        if self.has_key and self.key_tried_age is None:
+            yield KEY_IS_UNTRIED
         if self.policy and self.policy.hold:
             yield hold_text(self.policy)
 
@@ -208,6 +220,7 @@ def read_status(root: str, *others: str) -> ArchiveStatus | None:
             errors = {"copying": RESTORE_INCOMPLETE if restore else READS_ONLY}
         waiters = [waiter for it in local for waiter in it.get("waiters", ())]
         recalled = recall_meter.last_hour(read_notes(records, fsid, recall_meter.NOTES).values(), now)
+        key = read_note(records, fsid, key_note.NOTES + policy.archive) if policy else {}
         return ArchiveStatus(
             policy=policy,
             files={name: total.count if total else 0 for name, total in by_state.items()},
@@ -231,6 +244,8 @@ def read_status(root: str, *others: str) -> ArchiveStatus | None:
             recalled_by_program=[{"program": name, "bytes": size} for name, size in recalled.programs.items()],
             is_led_by_module=is_led_by_module(root),
             heartbeat_delay_secs=delay,
+            has_key=bool(key_note.key_in(key, policy.archive)) if policy and policy.is_encrypted else None,
+            key_tried_age=age(key.get("tried")),
         )
 
 

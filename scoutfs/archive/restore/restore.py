@@ -27,11 +27,13 @@ from scoutfs.archive.catalog.timeline import Moment, Timeline
 from scoutfs.archive.files import quotas
 from scoutfs.archive.files.lock_files import FOLDER, PACKS, RECORDS
 from scoutfs.archive.files.policy import Policy
-from scoutfs.archive.files.volume import ArchivedVolume, open_target
+from scoutfs.archive.files.volume import ArchivedVolume, open_storage, open_target
 from scoutfs.archive.jobs import projects
 from scoutfs.archive.restore import new_inodes
 from scoutfs.archive.restore.builder import PackSizes, Report, TreeRestorer
 from scoutfs.archive.restore.imported_trees import ImportedTrees
+from scoutfs.archive.targets.cipher import ArchiveKey
+from scoutfs.archive.targets.encrypted import check_key
 from scoutfs.archive.targets.targets import MARKER, Target
 from scoutfs.host.quoting import shown
 
@@ -49,23 +51,32 @@ class FileVersion(NamedTuple):
     has_copy: bool
 
 
-def restore(volume: ArchivedVolume, url: str, endpoint: str, at: Moment, report: Report, *, merge: bool = False) -> int:
+def restore(
+    volume: ArchivedVolume,
+    url: str,
+    endpoint: str,
+    at: Moment,
+    report: Report,
+    *,
+    merge: bool = False,
+    key: ArchiveKey | None = None,
+) -> int:
     """Restore a new volume from the archive at `url`, or resume an interrupted restore.  Raises ScoutfsError.
 
     Return the number of directory entries created.  The volume's `restore` note marks the restore as incomplete until
     every file that has a copy has been created.
 
     merge: accept a volume that already has files, and add the missing files
+    key: the recovery key of an encrypted archive, unless the volume has that key
     """
-    target = open_target(Policy("", url, endpoint))
-    target.archive = target.marker()
-    if not target.archive:
-        raise ScoutfsError(f"{url} is not an archive: it has no {MARKER}", errno.ENOENT)
+    target = _source(volume, url, endpoint, key)
     failures = _Failures(report)
     with volume.locked(PACKS), catalog_tree(target, failures.damaged) as tree, scratch_database() as database:
         timeline = Timeline(target, volume.clock.now())
         last = _last_object(volume, timeline, at, merge)
         header = _last_complete(timeline, last)
+        if key:
+            volume.set_key(key, is_tried=True)
         state = {"is_incomplete": True, "archive": target.archive, "at": str(at), "last": last}
         if _is_empty(volume):
             volume.root.chmod(new_inodes.UNFINISHED)
@@ -151,6 +162,20 @@ class _Failures:
 
 
 # -- restore -----------------------------------------------------------------------------------------------------------
+
+
+def _source(volume: ArchivedVolume, url: str, endpoint: str, key: ArchiveKey | None) -> Target:
+    """Open the archive at `url`.  If the caller or the volume expects encryption, the target cannot deny it."""
+    policy = Policy("", url, endpoint)
+    marker = open_storage(policy).marker()
+    if not marker:
+        raise ScoutfsError(f"{url} is not an archive: it has no {MARKER}", errno.ENOENT)
+    name = marker.partition(" ")[0]
+    key = key or volume.key(name)
+    check_key(url, marker, key)
+    own = volume.stored_policy
+    is_encrypted = bool(key or (own and own.is_encrypted and own.archive == name))
+    return open_target(policy._replace(archive=name, is_encrypted=is_encrypted), key)
 
 
 def _is_empty(volume: ArchivedVolume) -> bool:

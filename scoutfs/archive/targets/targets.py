@@ -21,6 +21,8 @@ from scoutfs.host.paths import sync_directory
 MARKER = "scoutfs-archive"
 """Object that holds the name of the archive."""
 CHUNK_SIZE = 1 << 20
+ATTEMPTS = 3
+"""Number of corrupt reads after which we blame the stored object rather than the transfer."""
 READ_AHEAD_MAX = 12
 """Maximum number of prefetch requests per target and process.  This bounds memory use."""
 NAMES_MAX = 100_000
@@ -83,6 +85,10 @@ class UnreadableObject(TargetError):
     """Error for a single unreadable object on a target that otherwise works."""
 
 
+class DamagedObject(UnreadableObject):
+    """Error for a range of an encrypted object that has failed its authentication `ATTEMPTS` times."""
+
+
 class StoredObject(NamedTuple):
     """Entry in a target's listing: name, size in bytes, and write time by the target's clock."""
 
@@ -103,8 +109,7 @@ class Target(ABC):
         self.requests = Counter[str]()
         """Request counts by method, plus the number of failures under the key `failed`."""
         self.read_ahead_slots = threading.Semaphore(READ_AHEAD_MAX)
-        self.is_replaced = False
-        """True once the archive has moved elsewhere, so that no upload needs to wait for this target."""
+        self._is_retired = False
         self._stalls: dict[object, str] = {}
         """Latest error of each call of `persist` that is repeating its work."""
 
@@ -144,7 +149,7 @@ class Target(ABC):
         call = object()
 
         def may_pass(error: ScoutfsError) -> bool:
-            if self.is_replaced or not (isinstance(error, TargetError) and error.may_pass):
+            if self._is_retired or not (isinstance(error, TargetError) and error.may_pass):
                 return False
             if not self._stalls:
                 _log.warning("%s; the upload is retried for %.0f s", error, patience)
@@ -161,8 +166,17 @@ class Target(ABC):
         """The error that an upload is waiting out, or "" if there is none."""
         return min(self._stalls.copy().values(), default="")
 
+    def retire(self) -> None:
+        """Note that the archive has moved elsewhere, so that no upload needs to wait for this target."""
+        self._is_retired = True
+
+    def put_marker(self) -> None:
+        """Write the marker object, unless there is one."""
+        with suppress(ObjectExists):
+            self.put(MARKER, [f"{self.archive}\n".encode()])
+
     def marker(self) -> str:
-        """Return the name of the archive stored here, or "" if there is none."""
+        """Return the text of the marker object, whose first word names the archive, or "" if there is none."""
         with suppress(NoSuchObject):
             return b"".join(self.get(MARKER, 0, 100)).decode(errors="replace").strip()
         return ""

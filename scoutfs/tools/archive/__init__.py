@@ -4,6 +4,7 @@ import argparse
 import logging
 import os
 from collections.abc import Sequence
+from functools import partial
 
 from scoutfs.archive import administration, service
 from scoutfs.archive.files.policy import Policy
@@ -11,7 +12,8 @@ from scoutfs.archive.files.volume import no_archive
 from scoutfs.archive.jobs import collector
 from scoutfs.archive.jobs.status import START, hold_text, read_status
 from scoutfs.archive.restore import conflicts
-from scoutfs.tools.archive import files, restoring
+from scoutfs.errors import UsageError
+from scoutfs.tools.archive import files, keys, restoring
 from scoutfs.tools.archive.mounts import Actions, as_root, mount_point, opened
 from scoutfs.tools.host_names import check_url
 from scoutfs.tools.json_output import json_line
@@ -55,6 +57,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     _add_target(parser)
     parser.add_argument("settings", metavar="NAME=VALUE", nargs="*", default=[], type=_setting, help="a setting")
     parser.add_argument("-f", "--force", action="store_true", help="replace an archive that no offline file needs")
+    parser.add_argument("--encrypt", action="store_true", help="encrypt all that is stored in the target")
+    parser.add_argument("--recovery-key", metavar="FILE", help="new file outside the volume, which --encrypt needs")
+    add_json(parser)
     parser = actions.add("set", "change and print the settings", "/mnt copy-after=1h", _set, _SETTINGS)
     parser.add_argument("settings", metavar="NAME=VALUE", nargs="*", default=[], type=_setting, help="a setting")
     parser.add_argument("-f", "--force", action="store_true", help="accept an incomplete mirror as the new target")
@@ -81,6 +86,19 @@ def main(argv: Sequence[str] | None = None) -> int:
     _add_target(parser)
     restoring.add_moment(parser)
     parser.add_argument("--merge", action="store_true", help="add what is missing to a volume that has files")
+    parser.add_argument("--recovery-key", metavar="FILE", help="the key of an encrypted archive")
+    add_json(parser)
+    text = "try a recovery key, and put it back if the volume has lost it"
+    parser = actions.add("key", text, "/mnt archive.key", keys.try_key)
+    parser.add_argument("file", metavar="FILE", help="the recovery key")
+    add_json(parser)
+    text = "turn an encrypted pack into a tar file, without a mount"
+    example = "--recovery-key archive.key -o pack.tar /archive/packs/NAME.tar"
+    parser = actions.add("decrypt", text, example, keys.decrypt, has_mount=False)
+    parser.add_argument("object", metavar="SOURCE", type=_place, help="path or s3:// URL of a pack or a catalog object")
+    _add_endpoint(parser)
+    parser.add_argument("--recovery-key", metavar="FILE", required=True, help="the key of the archive")
+    parser.add_argument("-o", "--output", metavar="FILE", help="write to this new file instead of standard output")
     add_json(parser)
     parser = actions.add("adopt", "make a restored volume the only writer of its archive", "/mnt", _adopt)
     parser.add_argument("-f", "--force", action="store_true", help="even if the archive has files that it lacks")
@@ -95,10 +113,15 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _add_target(parser: argparse.ArgumentParser) -> None:
-    def target(text: str) -> str:
-        return text if "://" in text else os.path.abspath(text)
+    parser.add_argument("target", metavar="TARGET", type=_place, help="s3://BUCKET/PREFIX, or a directory")
+    _add_endpoint(parser)
 
-    parser.add_argument("target", metavar="TARGET", type=target, help="s3://BUCKET/PREFIX, or a directory")
+
+def _place(text: str) -> str:
+    return text if "://" in text else os.path.abspath(text)
+
+
+def _add_endpoint(parser: argparse.ArgumentParser) -> None:
     default = os.environ.get("AWS_ENDPOINT_URL_S3") or os.environ.get("AWS_ENDPOINT_URL", "")
     parser.add_argument(
         "--endpoint-url", metavar="URL", type=check_url, default=default, help="S3 server, if it is not AWS"
@@ -116,10 +139,24 @@ def _add_paths(parser: argparse.ArgumentParser) -> None:
 
 
 def _init(args: argparse.Namespace) -> int:
+    if args.encrypt != bool(args.recovery_key):
+        raise UsageError("give both --encrypt and --recovery-key FILE, a new file outside the volume for the key")
     with opened(args.mount, needs_archive=False) as volume:
         settings = [f"endpoint-url={args.endpoint_url}", *args.settings]
-        administration.init(volume, args.target, settings, force=args.force)
-        print(f"{volume.name} is archived to {volume.policy.target}.  On each host, {START}")
+        save_key = None
+        if args.encrypt:
+            keys.check_place(volume, args.target, args.recovery_key)
+            save_key = partial(keys.save_key, args.recovery_key)
+        administration.init(volume, args.target, settings, force=args.force, save_key=save_key)
+        policy = volume.policy
+    if args.json:
+        fields = {"archive": policy.archive, "target": policy.target, "recovery_key": args.recovery_key}
+        print(json_line(fields), end="")
+        return 0
+    print(f"{volume.name} is archived to {policy.target}.  On each host, {START}")
+    if args.encrypt:
+        print(f"If the volume is lost, only {args.recovery_key} can decrypt the archive.  Keep a copy away from here,")
+        print(f"and try that copy with scoutfs archive key {volume.name} FILE")
     return 0
 
 

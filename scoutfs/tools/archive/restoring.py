@@ -16,7 +16,7 @@ from scoutfs.archive.restore import restore
 from scoutfs.archive.restore.builder import Report
 from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.host.quoting import quoting
-from scoutfs.tools.archive import files
+from scoutfs.tools.archive import files, keys
 from scoutfs.tools.archive.mounts import opened, split_at_mount
 from scoutfs.tools.json_output import json_line, json_name, json_time
 from scoutfs.tools.progress import shown_progress
@@ -38,8 +38,9 @@ def add_moment(parser: argparse.ArgumentParser) -> None:
 
 def restore_volume(args: argparse.Namespace) -> int:
     """Run `scoutfs archive restore` and return the exit status."""
+    key = keys.read_key(args.recovery_key) if args.recovery_key else None
     with opened(args.mount, needs_archive=False) as volume:
-        work = partial(restore.restore, volume, args.target, args.endpoint_url, args.at, merge=args.merge)
+        work = partial(restore.restore, volume, args.target, args.endpoint_url, args.at, merge=args.merge, key=key)
         status = _make_files(args, volume.name, work)
         if args.json:
             return status

@@ -7,6 +7,7 @@ import re
 import sys
 from collections.abc import Iterator, Sequence
 
+from scoutfs.archive.files.key_note import is_secret
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.errors import NoAttribute
 from scoutfs.files.filesystem import Filesystem
@@ -88,10 +89,14 @@ def _print(files: Filesystem, path: bytes, inode: Inode, args: argparse.Namespac
 def _wanted(files: Filesystem, ino: int, args: argparse.Namespace, *, with_values: bool) -> Iterator[Xattr]:
     """Yield the attributes that the options select.  Their values may be left empty unless `with_values` is set."""
     if args.name is not None:
+        if is_secret(args.name):
+            raise ScoutfsError("this attribute holds the key of the archive, which is never shown")
         yield Xattr(args.name, files.getxattr(ino, args.name))
         return
     candidates = files.xattrs(ino) if with_values else [Xattr(found.name, b"") for found in files.xattr_names(ino)]
     for xattr in candidates:
+        if with_values and is_secret(xattr.name):
+            continue
         if (args.hidden or not is_hidden(xattr.name)) and (args.match is None or args.match.search(xattr.name)):
             yield xattr
 

@@ -32,6 +32,10 @@ def archive_rows(found: ArchiveStatus) -> list[tuple[str, str]]:
     ]
     if len(found.waiters) > NAMED_MAX:
         rows.append(("", f"and {len(found.waiters) - NAMED_MAX} more"))
+    if found.has_key is not None:
+        age = found.key_tried_age
+        tried = "has never been tried" if age is None else f"was tried {age_text(age)} ago"
+        rows.insert(1, ("Encrypted", f"the recovery key {tried}"))
     if found.recalled_bytes:
         rows.append(("Recalled", f"{size_text(found.recalled_bytes)} in the last hour"))
         for kind, shares in ("user", found.recalled_by_user), ("program", found.recalled_by_program):
