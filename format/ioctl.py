@@ -164,9 +164,19 @@ RELEASE_INODE = _request(136, IN, "ino" / Int64ul, *RELEASE.argument.subcons)
 STAGE_INODE = _request(137, IN, "ino" / Int64ul, *STAGE.argument.subcons[:-1], "span" / Int32ul)
 """Variant of STAGE that takes an inode number.  Unless `span` is 0, it preallocates only within so many blocks."""
 PUNCH_INODE = _request(138, IN, "ino" / Int64ul, *PUNCH_OFFLINE.argument.subcons)
+STAGE_RUNS = _request(170, IN, *_u64("ino data_version rows count data"))
+"""Request to stage the `count` ranges in `rows`, whose bytes follow each other at `data`, and take at most 1 MiB."""
+PUNCH_RUNS = _request(171, IN, *_u64("ino data_version rows count"))
+"""Request to turn the `count` offline ranges in `rows` into holes.  Each ends early at an allocated block."""
+RUN = struct.Struct("<QQ")
+"""Offset and length in bytes of a range in `STAGE_RUNS` and `PUNCH_RUNS`."""
+RUNS_MAX = 256
 WALK_CHANGES = _request(139, IN | OUT, *_u64("seq ino rows room"))
 # 140 is reserved
-FAIL_WAITERS = _request(141, IN, *_u64("ino ops"), "error" / Int8ul, _pad(7))
+FAIL_WAITERS = _request(141, IN, *_u64("ino ops"), "error" / Int8ul, "scope" / Int8ul, "unit" / Bytes(6))
+"""Request to fail the waiters of a file.  `unit` is a little-endian number, which counts only with `FAIL_UNIT`."""
+FAIL_ALL, FAIL_WHOLE, FAIL_UNIT = range(3)
+"""Values of `scope`: all waiters, those that need the whole file, and the reads that need only one MiB of it."""
 SET_INODE_ATTR_X = _request(142, IN, *_ATTR_X[:2], "ino" / Int64ul, *_ATTR_X[3:])
 """Variant of SET_ATTR_X that takes an inode number.  `ino` replaces `meta_seq`, which cannot be set."""
 COMMIT = _request(143, 0, _pad(8))

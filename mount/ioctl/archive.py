@@ -2,9 +2,9 @@
 
 import os
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
-from itertools import islice
+from itertools import islice, pairwise
 
 import trio
 
@@ -15,13 +15,15 @@ from scoutfs.files.caller import Capability
 from scoutfs.files.data import archive
 from scoutfs.files.data.allocation import Preallocation
 from scoutfs.files.data.move_blocks import Move, move_blocks
-from scoutfs.files.errors import BadRange, NotFound, NotPermitted, Refused, Stale, WrongType
+from scoutfs.files.data.writing import RUNS_MAX
+from scoutfs.files.errors import BadRange, NoSpace, NotFound, NotPermitted, Refused, Stale, WrongType
 from scoutfs.files.inode import BLOCK_SIZE, SIZE_MAX
 from scoutfs.files.items import NUMBER_MAX
+from scoutfs.files.store import CommitNeeded, GrantNeeded
 from scoutfs.format import ioctl as abi
 from scoutfs.format.block import FormatError
 from scoutfs.format.net import MAX_DATA_LEN
-from scoutfs.format.recalls import WantedBlock
+from scoutfs.format.recalls import UNIT_BLOCKS, WantedBlock
 from scoutfs.format.space import parse_plan
 from scoutfs.mount.callers.ioctl_worker import SHARED_SIZE
 from scoutfs.mount.ioctl.call import ROWS_MAX, Call, check_flags
@@ -141,6 +143,79 @@ async def punch_offline(
     return 0
 
 
+async def stage_runs(call: Call, data_version: int, rows: int, count: int, data: int) -> int:
+    """Stage several short ranges of a file, as `stage` does, but with few operations and without preallocation."""
+    runner, runs = await _open_for_runs(call, rows, count)
+    size = sum(length for _, length in runs)
+    if size > SHARED_SIZE:
+        raise Refused(f"{size} bytes are too many for one request")
+    rest = memoryview(await call.read(data, size))
+    left = []
+    for offset, length in runs:
+        left.append((offset, rest[:length]))
+        rest = rest[length:]
+
+    def step(batch: WriteBatch, ino: int) -> list[tuple[int, memoryview]]:
+        room = RUNS_MAX  # each block may become an extent
+        with runner.client.space.limiting(batch.space, ino):
+            for number, (offset, piece) in enumerate(left):
+                blocks = -(-len(piece) // BLOCK_SIZE)
+                if number and blocks > room:
+                    return left[number:]
+                try:
+                    done = archive.stage(batch, ino, offset, piece, data_version, Preallocation(blocks))
+                except NoSpace, CommitNeeded, GrantNeeded:
+                    if not number:
+                        raise
+                    return left[number:]
+                if done < len(piece):
+                    return [(offset + done, piece[done:]), *left[number + 1 :]]
+                room -= blocks
+        return []
+
+    async with _changing(runner, call.ino, start=runs[0][0], end=sum(runs[-1])):
+        while left:
+            await runner.client.wait_for_room()
+            left = await runner.staging.once_staged(Waits.SPACE, KernelLocks(), partial(call.change, step), call.ino)
+            runner.cache.pages.wake_waiters(call.ino)
+            await trio.lowlevel.checkpoint()
+    return size
+
+
+async def punch_runs(call: Call, data_version: int, rows: int, count: int) -> int:
+    """Turn several offline ranges of a file into holes, each up to its first allocated block."""
+    runner, runs = await _open_for_runs(call, rows, count)
+    left = runs
+
+    def step(batch: WriteBatch, ino: int) -> list[tuple[int, int]]:
+        for number, (offset, length) in enumerate(left[: archive.PUNCHED_MAX]):
+            with suppress(Refused):  # a block is allocated
+                reached = archive.punch_offline(batch, ino, offset, length, data_version, True, extents_max=1)
+                if reached < offset + length:
+                    return [(reached, offset + length - reached), *left[number + 1 :]]
+        return left[archive.PUNCHED_MAX :]
+
+    async with _changing(runner, call.ino, start=runs[0][0], end=sum(runs[-1])):
+        while left:
+            left = await call.change(step)
+            runner.cache.pages.wake_waiters(call.ino)
+            await trio.lowlevel.checkpoint()
+    return 0
+
+
+async def _open_for_runs(call: Call, rows: int, count: int) -> tuple[OperationRunner, list[tuple[int, int]]]:
+    """Make the checks for a change of several ranges, and return the runner and each (offset, length)."""
+    if not 0 < count <= abi.RUNS_MAX:
+        raise Refused(f"a request cannot have {count} ranges")
+    runner = await _open_for_writing(call)
+    runs = list(abi.RUN.iter_unpack(await call.read(rows, count * abi.RUN.size)))
+    if any(sum(run) > following for run, (following, _) in pairwise(runs)) or not all(length for _, length in runs):
+        raise Refused("the ranges are empty, overlap or are out of order")
+    await _check_file(call)
+    await _check_privileges(call, call.ino)
+    return runner, runs
+
+
 async def move(
     call: Call, from_fd: int, from_offset: int, length: int, offset: int, data_version: int, flags: int
 ) -> int:
@@ -225,12 +300,14 @@ async def want_recall(call: Call) -> int:
     return 0
 
 
-async def fail_waiters(call: Call, ino: int, ops: int, error: int) -> int:
+async def fail_waiters(call: Call, ino: int, ops: int, error: int, scope: int, unit: bytes) -> int:
     """Fail the waiting requests that `listen` reported for inode `ino`, with the errno `error`."""
     check_flags(ops, sum(Waits))
+    block = int.from_bytes(unit, "little") * UNIT_BLOCKS
+    failure = WantedBlock(ino, block, error=error, is_read_only=scope == abi.FAIL_UNIT, is_exact=scope != abi.FAIL_ALL)
     if ops & Waits.REMOTE:
-        call.mount.relay.fail_remote(ino, error)
-    return await call.runner().staging.fail(ino, 0, NUMBER_MAX, Waits(ops), error)
+        call.mount.relay.fail_remote(failure)
+    return await call.runner().staging.fail_recall(failure, Waits(ops))
 
 
 async def serve_space(call: Call, count: int, rows: int) -> int:

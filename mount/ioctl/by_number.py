@@ -37,10 +37,10 @@ def for_inode(serve: Callable[..., Awaitable[int]], *, even_if_unlinked: bool = 
 
     async def handler(call: Call, ino: int, **fields: int) -> int:
         with call.in_use(ino) as cached:
-            # An orphan that no program on this node holds may already be partly deleted.
+            # An orphan that no program holds may already be partly deleted.
             if ino not in call.runner().linkable:
                 inode = await call.inode(ino)
-                if not (inode.nlink or cached.opens or even_if_unlinked):
+                if not (inode.nlink or cached.opens or even_if_unlinked or await _is_open(call, ino)):
                     raise NotFound(f"inode {ino} was deleted")
             call.ino = ino
             call.may_write = True
@@ -48,6 +48,11 @@ def for_inode(serve: Callable[..., Awaitable[int]], *, even_if_unlinked: bool = 
             return await serve(call, **fields)
 
     return handler
+
+
+async def _is_open(call: Call, ino: int) -> bool:
+    (use,) = await call.runner().client.uses.ask([ino])
+    return use.is_open
 
 
 async def get_items(call: Call, ino: int, flags: int, rows: int, room: int, after: bytes, last_type: int) -> int:

@@ -11,7 +11,6 @@ from typing import Protocol
 import trio
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.files.items import NUMBER_MAX
 from scoutfs.format.block import FormatError
 from scoutfs.format.net import Command, GreetingFlag
 from scoutfs.format.recalls import WantedBlock, build_recalls, parse_recalls, program_field
@@ -79,11 +78,11 @@ class RecallRelay:
         serial = self._serial  # a waiter that arrives from now on is not in this list
         return serial, [*await self._local(), *((entry, Waits.REMOTE) for entry in self._remote)]
 
-    def fail_remote(self, ino: int, number: int) -> None:
-        """Fail the requests on other nodes that are waiting for inode `ino`, with the errno `number`."""
-        if any(entry.ino == ino for entry in self._remote):
-            self._remote = [entry for entry in self._remote if entry.ino != ino]
-            self._failed.append(WantedBlock(ino, error=number))
+    def fail_remote(self, failure: WantedBlock) -> None:
+        """Fail the requests on other nodes to which a failure applies."""
+        if any(entry.is_failed_by(failure) for entry in self._remote):
+            self._remote = [entry for entry in self._remote if not entry.is_failed_by(failure)]
+            self._failed.append(failure)
 
     async def run(self, staging: StagingWaits) -> None:
         """Exchange waiters with other nodes until cancelled."""
@@ -103,7 +102,7 @@ class RecallRelay:
                     served_at = trio.current_time()
                     self.waiters.relayed_at = served_at
                     if entry.error:
-                        await staging.fail(entry.ino, 0, NUMBER_MAX, Waits.OFFLINE, entry.error)
+                        await staging.fail_recall(entry, Waits.OFFLINE)
             posted = wanted
             if posted and trio.current_time() - served_at > ABSENT_AFTER:
                 served_at = float("inf")  # warn only once for these waiters
@@ -139,7 +138,7 @@ class RecallRelay:
         found: dict[tuple[int, Waits, bool], tuple[int, WantedBlock, Waiter]] = {}
         counts: dict[int, int] = {}
         for waiter in self.waiters:
-            is_read_only = waiter.locks.is_read_only and waiter.op is Waits.READ
+            is_read_only = waiter.is_read_only
             kind = waiter.ino, waiter.op, is_read_only
             if not waiter.error and kind not in found:
                 uid = uids.get((waiter.ino, waiter.locks.pid), 0)

@@ -100,6 +100,8 @@ _TABLE = (
         _administrator,
         by_number.for_inode(partial(archive.punch_offline, even_if_retained=True), even_if_unlinked=True),
     ),
+    _Row(abi.STAGE_RUNS, _administrator, by_number.for_inode(archive.stage_runs, even_if_unlinked=True)),
+    _Row(abi.PUNCH_RUNS, _administrator, by_number.for_inode(archive.punch_runs, even_if_unlinked=True)),
     _Row(abi.SET_INODE_ATTR_X, _administrator, by_number.for_inode(attributes.change)),
     _Row(abi.WALK_CHANGES, _administrator, indexes.changes),
     _Row(abi.LISTEN_NAMED, _administrator, archive.listen),
@@ -115,6 +117,7 @@ _CHANGING_OTHERS = frozenset(
     for ioctl in (
         *(abi.RESIZE_DEVICES, abi.GROW, abi.ADD_QUOTA_RULE, abi.DEL_QUOTA_RULE, abi.INJECT_TOTL_DELTA),
         *(abi.SET_HIDDEN, abi.RELEASE_INODE, abi.STAGE_INODE, abi.PUNCH_INODE, abi.SET_INODE_ATTR_X),
+        *(abi.STAGE_RUNS, abi.PUNCH_RUNS),
     )
 )
 """The ioctls that change something other than the open file, so that their handlers do not look at its mount."""

@@ -31,13 +31,14 @@ from scoutfs.files.data.extents import check_online, read_extents
 from scoutfs.files.errors import NoDataSpace, OfflineError, QuotaExceeded
 from scoutfs.files.inode import SIZE_MAX, read_inode
 from scoutfs.files.inode_item import InodeItem, read_inode_item
-from scoutfs.files.items import Items
+from scoutfs.files.items import NUMBER_MAX, Items
 from scoutfs.files.long_scans import Progress
 from scoutfs.files.namespace.links import links
 from scoutfs.files.store import GrantNeeded, LockRequest, inode_request
 from scoutfs.files.xattr.reading import find_xattr
 from scoutfs.format.ioctl import O_IOCTLS, POLICY_XATTR
 from scoutfs.format.payloads import LockMode
+from scoutfs.format.recalls import UNIT_BLOCKS, WantedBlock
 from scoutfs.format.space import SpaceState
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.locks.ranges import LOCK_GROUP
@@ -81,10 +82,14 @@ REFUSAL_LOG_INTERVAL = 600.0
 
 
 class _Failure(NamedTuple):
-    """Pending error for one thread: its next request for any of `blocks` fails with the errno `number`."""
+    """Pending error for one thread: its next request for any of `blocks` fails with the errno `number`.
+
+    is_read_only: unless None, only a request with this value of `Waiter.is_read_only` fails
+    """
 
     blocks: range
     number: int
+    is_read_only: bool | None = None
 
 
 @dataclass(slots=True)
@@ -244,7 +249,16 @@ class StagingWaits:
                     watch = await self._watch(ino)
                     watch.failed[pid] = _Failure(range(SIZE_MAX), error.errno or errno.EIO)
 
-    async def fail(self, ino: int, first: int, last: int, ops: Waits, number: int) -> int:
+    async def fail_recall(self, failure: WantedBlock, ops: Waits) -> int:
+        """Fail the waiting requests of kinds `ops` to which a failure applies, and return their number."""
+        is_read_only = failure.is_read_only if failure.is_exact else None
+        first = failure.block - failure.block % UNIT_BLOCKS
+        blocks = (first, first + UNIT_BLOCKS - 1) if is_read_only else (0, NUMBER_MAX)
+        return await self.fail(failure.ino, *blocks, ops, failure.error, is_read_only)
+
+    async def fail(
+        self, ino: int, first: int, last: int, ops: Waits, number: int, is_read_only: bool | None = None
+    ) -> int:
         """Fail waiting requests as `DataWaiters.fail` does, and also the threads queued for the same pages."""
         watch = self.watched.get(ino)
         if watch is not None and ops & Waits.READ:
@@ -253,8 +267,8 @@ class StagingWaits:
             tids = [sleep.tid for sleep in await in_own_thread(sleeps) if sleep.waits_for_page]
             calls = await self._calls.of(waiter.locks.pid for waiter in self.waiters if waiter.ino == ino)
             tids += [tid for tid, call in calls.items() if call.text.startswith(b"-1")]
-            watch.failed = dict.fromkeys(tids, _Failure(range(first, last + 1), number))
-        found = self.waiters.fail(ino, first, last, ops, number)
+            watch.failed = dict.fromkeys(tids, _Failure(range(first, last + 1), number, is_read_only))
+        found = self.waiters.fail(ino, first, last, ops, number, is_read_only)
         self._cache.pages.wake_waiters(ino)
         return found
 
@@ -339,6 +353,8 @@ class StagingWaits:
             return
         pid = waiter.locks.pid
         failure = watch.failed.get(pid)
+        if failure is not None and failure.is_read_only not in (None, waiter.is_read_only):
+            failure = None
         if waiter.op is not Waits.WRITE and failure is not None and waiter.block in failure.blocks:
             waiter.error = failure.number
             if not (await _call_of(pid)).startswith(b"-1"):

@@ -63,6 +63,11 @@ class Waiter:
         self.program: str | None = None
         """Name of the caller's process; None until the relay has looked it up."""
 
+    @property
+    def is_read_only(self) -> bool:
+        """True if the request needs only its own range of the file."""
+        return self.locks.is_read_only and self.op is Waits.READ
+
     def check(self) -> None:
         """Raise OSError if an error has been set for the request."""
         if self.error:
@@ -139,8 +144,10 @@ class DataWaiters:
                     ops |= op
                 yield AwaitedBlock(found, at, ops)
 
-    def fail(self, ino: int, first: int, last: int, ops: Waits, number: int) -> int:
+    def fail(self, ino: int, first: int, last: int, ops: Waits, number: int, is_read_only: bool | None = None) -> int:
         """Set the errno `number` on the requests of kinds `ops` that wait for blocks `first` to `last` of a file.
+
+        is_read_only: unless None, only the requests with this value of `Waiter.is_read_only`
 
         Returns the number of these requests.
         """
@@ -148,6 +155,7 @@ class DataWaiters:
             waiter
             for waiter in self._waiters
             if waiter.ino == ino and first <= waiter.block <= last and waiter.op & ops
+            if is_read_only in (None, waiter.is_read_only)
         ]
         for waiter in found:
             waiter.error = number

@@ -6,7 +6,7 @@ import os
 import stat
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple, Self
@@ -161,6 +161,22 @@ class MountedPath:
             piece = data[at : at + size]
             self._stage(ino, offset + at, abi.BUFFER_AT, len(piece), data_version, limit, piece)
         return None
+
+    def stage_runs(self, ino: int, runs: Sequence[tuple[int, bytes]], data_version: int) -> None:
+        """Stage up to `abi.RUNS_MAX` ascending (offset, data) of a file, which together have at most 1 MiB."""
+        if self._is_memory_accessible:
+            rows = b"".join(abi.RUN.pack(offset, len(data)) for offset, data in runs)
+            joined = b"".join(data for _, data in runs)
+            address = ctypes.cast(ctypes.c_char_p(joined), ctypes.c_void_p).value or 0
+            fields = {"ino": ino, "data_version": data_version, "count": len(runs), "data": address}
+            try:
+                self.call(abi.STAGE_RUNS, os.O_RDONLY, rows, **fields)
+                return
+            except ScoutfsError as error:
+                if error.errno not in (errno.EPERM, errno.ENOTTY):  # ENOTTY: the node runs version 0.4.0
+                    raise
+        for offset, data in runs:
+            self.stage(offset, data, data_version, ino, offset + len(data))
 
     def read(self, ino: int, offset: int, length: int) -> bytes:
         """Return up to `abi.READ_MAX` bytes of any file's online data; fewer than `length` only at EOF.

@@ -3,9 +3,9 @@
 import errno
 import os
 import struct
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from itertools import batched, groupby, islice
+from itertools import batched, groupby, islice, starmap
 from types import SimpleNamespace
 from typing import NamedTuple, Self, cast
 
@@ -23,6 +23,7 @@ from scoutfs.format import space
 from scoutfs.format.block import BlockError
 from scoutfs.format.keys import FsType
 from scoutfs.format.quota import QuotaRule
+from scoutfs.format.recalls import UNIT_BLOCKS
 from scoutfs.format.uses import ENTRY, FileUse, parse_entries
 from scoutfs.host import linux
 from scoutfs.host.quoting import printable
@@ -97,6 +98,7 @@ class MountedVolume:
     """
 
     CHANGES_MAX = ROOM // abi.WalkEntry.sizeof()
+    RUNS_MAX = abi.RUNS_MAX
 
     def __init__(self, path: str | os.PathLike[str], name: str = "", *, forces_commits: bool = True) -> None:
         with ExitStack() as stack:
@@ -314,6 +316,29 @@ class MountedVolume:
         """Turn offline blocks into a hole, even in a retained file.  Fails with EINVAL if any block is allocated."""
         self._call(abi.PUNCH_INODE, ino=ino, offset=offset, length=length, data_version=data_version)
 
+    def stage_runs(self, ino: int, runs: Sequence[tuple[int, bytes]], data_version: int) -> None:
+        """Do as `stage` for up to `RUNS_MAX` ascending (offset, data), which together have at most 1 MiB."""
+        self._mount.stage_runs(ino, runs, data_version)
+
+    def punch_runs(self, ino: int, runs: Iterable[tuple[int, int]], data_version: int) -> None:
+        """Do as `punch_offline` for ascending (offset, length).  An allocated block ends its range without an error."""
+        for some in batched(runs, abi.RUNS_MAX, strict=False):
+            rows = b"".join(starmap(abi.RUN.pack, some))
+            try:
+                self._call(abi.PUNCH_RUNS, os.O_RDONLY, rows, ino=ino, data_version=data_version, count=len(some))
+            except ScoutfsError as error:
+                if error.errno != errno.ENOTTY:  # ENOTTY: the node runs version 0.4.0
+                    raise
+                for offset, length in some:
+                    self._punch_unless_allocated(ino, offset, length, data_version)
+
+    def _punch_unless_allocated(self, ino: int, offset: int, length: int, data_version: int) -> None:
+        try:
+            self.punch_offline(ino, offset, length, data_version)
+        except ScoutfsError as error:
+            if error.errno != errno.EINVAL:
+                raise
+
     # -- waiters -------------------------------------------------------------------------------------------------------
 
     def waiters(self) -> list[BlockedCall]:
@@ -340,12 +365,16 @@ class MountedVolume:
         """Make reads through `fileno` recall the whole file, even with `norecall`.  This does not require root."""
         self._call(abi.WANT_RECALL)
 
-    def fail_waiters(self, ino: int, error: int, *, for_space: bool = False) -> None:
+    def fail_waiters(self, ino: int, error: int, *, for_space: bool = False, like: BlockedCall | None = None) -> None:
         """Fail the system calls that are waiting for a file's offline data, with the errno `error`.
 
-        If `for_space` is True, fail the calls that are waiting for free space instead.
+        for_space: fail the calls that are waiting for free space instead
+        like: fail only the calls that need the same as this one: the whole file, or the same MiB of it
         """
-        self._call(abi.FAIL_WAITERS, ino=ino, error=error, ops=abi.WAITS_FOR_SPACE if for_space else _OFFLINE_WAITS)
+        ops = abi.WAITS_FOR_SPACE if for_space else _OFFLINE_WAITS
+        scope = abi.FAIL_ALL if like is None else abi.FAIL_UNIT if like.is_read_only else abi.FAIL_WHOLE
+        unit = like.offset // (UNIT_BLOCKS * BLOCK_SIZE) if like else 0
+        self._call(abi.FAIL_WAITERS, ino=ino, error=error, ops=ops, scope=scope, unit=unit.to_bytes(6, "little"))
 
     def serve_space(self, plan: space.SpacePlan) -> space.SpaceReport | None:
         """Offer to free space for the cluster's queue.  Returns None if this node or the leader runs version 0.4.0."""

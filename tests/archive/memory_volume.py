@@ -275,6 +275,14 @@ class MemoryVolume(ArchivedVolume):
             raise ScoutfsError("a block is allocated", errno.EINVAL)
         self.replace(ino, blocks={number: block for number, block in blocks.items() if number not in numbers})
 
+    def stage_runs(self, ino: int, runs: Iterable[tuple[int, bytes]], data_version: int) -> None:
+        for offset, data in runs:
+            self.stage(ino, offset, data, data_version)
+
+    def punch_runs(self, ino: int, runs: Iterable[tuple[int, int]], data_version: int) -> None:
+        for offset, length in runs:
+            self._punch_unless_allocated(ino, offset, length, data_version)
+
     def _check_version(self, ino: int, data_version: int) -> None:
         if self.inode(ino).data_version != data_version:
             raise ScoutfsError("it has another data version", errno.ESTALE)

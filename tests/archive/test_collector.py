@@ -3,6 +3,7 @@
 import errno
 import gzip
 from itertools import chain
+from unittest import mock
 
 import pytest
 
@@ -13,6 +14,7 @@ from scoutfs.archive.files.lock_files import RECORDS
 from scoutfs.archive.files.scanner import FileMarker
 from scoutfs.archive.jobs import collector, copier, expiry, recall, releaser
 from scoutfs.archive.targets.targets import ColdObject, TargetError
+from tests.archive.memory_host import Killed
 from tests.archive.memory_volume import MemoryVolume
 from tests.archive.model import DAY, RECORD, ArchiveModel
 
@@ -448,26 +450,28 @@ def test_an_audit_replaces_the_newest_object_of_the_catalog(model: ArchiveModel)
     assert model.restore_to(MemoryVolume(model.host)) == {}
 
 
-@pytest.mark.parametrize("remedy", ["mirror", "adopt"])
-def test_a_damaged_object_whose_write_is_unconfirmed_stops_all_writes(model: ArchiveModel, remedy: str):
+def test_a_damaged_object_whose_write_is_unconfirmed_stops_only_deletions(model: ArchiveModel):
     """Only the token in that object could show that no other volume has written it."""
-    ino = model.add_released("a")
+    model.add_released("a")
     with model.volume.locked(RECORDS):
         catalog.append(model.volume, ())
     model.volume.lose_power()
-    intact = dict(model.store.data)
     model.damage_catalog(0, "flip")
-    with pytest.raises(rows.DamagedCatalog, match=r"is unusable.*from a mirror.*adopt --force"):
-        collector.collect(model.volume)
-    assert model.store.data.keys() == intact.keys()
-    model.recall([ino])
-    assert model.state(ino) == "copied"
-    if remedy == "mirror":
-        model.store.data.update(intact)
-    else:
-        administration.adopt(model.volume, force=True)
-    model.add_released("b")
+    assert model.state(model.add_released("b")) == "offline"
+    assert "unknown which volume has written it" in model.volume.policy.hold
+    model.catalog()
     assert model.restore_to(MemoryVolume(model.host)) == {}
+
+
+def test_a_volume_whose_object_was_passed_over_stops_writing(model: ArchiveModel):
+    with pytest.raises(Killed), model.host.once("put catalog", mock.Mock(side_effect=Killed)):
+        catalog.append(model.volume, ())
+    other = model.volume.clone()
+    catalog.append(other, ())
+    model.damage_catalog(0, "flip")
+    model.add_released("a")
+    with pytest.raises(ScoutfsError, match="read-only access"):
+        catalog.append(other, ())
 
 
 @pytest.mark.parametrize("folder", ["packs", "catalog"])

@@ -59,6 +59,7 @@ def init_archive(host: Machine, *settings: str) -> Path:
     """Run `scoutfs archive init` with a real directory that all hosts share, and return that directory."""
     target = host.mount_point.parents[1] / "archive"
     target.mkdir()
+    logging.logThreads = False  # `threading.current_thread` fails in a simulated thread
     run_command(host, "archive", "init", host.mount_point, target, *settings)
     return target
 
@@ -91,7 +92,7 @@ class ArchiveService:
             logger.addHandler(_Journal(host.scheduler))
             logger.setLevel(logging.INFO)
             logger.propagate = False
-            logging.logThreads = False  # `threading.current_thread` fails in a simulated thread
+            logging.logThreads = False
         self._supervise()
 
     @property

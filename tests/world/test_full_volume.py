@@ -2,6 +2,7 @@
 
 import errno
 import os
+import re
 from collections.abc import Callable
 from unittest import mock
 
@@ -98,7 +99,9 @@ def test_the_space_of_a_deleted_file_reaches_a_waiter_at_once_and_a_long_wait_is
     assert not writer.has_ended
     world.take_new_lines()
     assert start_command(second, "archive", "status", second.mount_point).result() == 1
-    assert any("programs have been waiting for free space" in line for line in world.take_new_lines())
+    shown = "\n".join(world.take_new_lines())
+    assert "programs have been waiting for free space" in shown
+    assert re.search(r"releasing[a-z, ]* (is|are) failing on .*: the target is down", shown)
     first.run(SystemCalls.unlink, "old")
     begun = world.now
     writer.result()

@@ -95,7 +95,7 @@ def owned_head(volume: ArchivedVolume) -> CatalogHead:
     if not volume.policy.fsid:
         volume.set_policy(volume.policy)  # adds the fsid, which makes version 0.2.0 refuse this archive
     last = max(objects(target, head.number), default=0)
-    if head.token and last == head.number + 1 and _token_of(target, last) == head.token:
+    if head.token and last == head.number + 1 and _claim(volume, last, head.token):
         # Our last write succeeded, but we were interrupted before we could record that.
         head = head._replace(number=last, token="")
     if last > head.number:
@@ -107,16 +107,19 @@ def owned_head(volume: ArchivedVolume) -> CatalogHead:
     return head
 
 
-def _token_of(target: Target, number: int) -> str:
-    """Return the token of the newest catalog object.  Raises DamagedCatalog and TargetError."""
+def _claim(volume: ArchivedVolume, number: int, token: str) -> bool:
+    """Return True if the volume may go on after the newest object, whose write with `token` it has begun.
+
+    A damaged object may be another volume's.  That volume stops at our next object, and a hold keeps its copies.
+    """
     try:
-        return read(target, number)[0].token
-    except DamagedCatalog as error:
-        remedy = (
-            "copy it back from a mirror; only if none has it and no other volume uses the archive, run scoutfs archive"
-            " adopt --force DIR, then scoutfs archive collect DIR"
-        )
-        raise DamagedCatalog(number, f"{error.reason}; its writer is unknown: {remedy}") from error
+        return read(volume.target, number)[0].token == token
+    except DamagedCatalog:
+        doubt = f"{rows.object_name(number)} is damaged, so it is unknown which volume has written it"
+        held = volume.policy.held(f"{doubt}: check that no other volume uses the archive")
+        if held != volume.policy:
+            volume.set_policy(held)
+        return True
 
 
 def is_repaired(volume: ArchivedVolume) -> bool:

@@ -273,6 +273,11 @@ def _queues(file: Description, state: ArchiveState, policy: Policy, rule: bytes,
     return {WorkQueue.RELEASABLE: since}
 
 
+def is_tracked(file: Description) -> bool:
+    """Return True if a file belongs in the work queues.  A deleted one does if it was recalled for a reader."""
+    return file.inode.nlink > 0 or FETCHED in file.xattrs
+
+
 def total_name(group: int, number: int) -> bytes:
     """Return the name of the xattr that contributes to a total.  Group 0 holds the per-state totals."""
     return _TOTAL + b"%d.%d.0" % (TOTALS + group, number)

@@ -36,7 +36,18 @@ class RecallRange:
         self.end = self._wanted_end() if size > WHOLE_MAX else WHOLE_MAX
         self.is_abandoned = False
         """True if the file was closed before the range was complete."""
+        self.is_least = False
+        """True for the result of `least`."""
         self._is_cut = False
+
+    @classmethod
+    def least(cls, offset: int, size: int) -> RecallRange:
+        """Return the range from `offset` to the end of its unit, for when the data around it is bad or does not fit."""
+        found = cls(offset, 0, size)
+        found.start = found.origin = offset
+        found.end = offset - offset % UNIT + UNIT
+        found.is_least = True
+        return found
 
     def follow(self, calls: Iterable[BlockedCall], position: int) -> None:
         """Adjust `end` to the calls that are waiting for the file, after reading the copy up to `position`."""

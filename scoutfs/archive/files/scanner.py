@@ -167,10 +167,10 @@ class FileMarker(Ancestry):
 
         changes: additional xattrs to set or remove; they are applied only if the data version is unchanged
         """
-        if not file.inode.nlink or file.inode.ino in self._archived.own_inos:
-            return False
         xattrs = {name: value for name, value in {**file.xattrs, **changes}.items() if value is not None}
         changed = file._replace(xattrs=xattrs)
+        if not marks.is_tracked(changed) or file.inode.ino in self._archived.own_inos:
+            return False
         policy = self._archived.stored_policy
         wanted = quotas.quota_marks(self._volume, changed, self._kinds)
         if policy and file.inode.is_regular:

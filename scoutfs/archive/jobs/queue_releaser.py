@@ -104,7 +104,8 @@ class QueueReleaser:
 
     def problems(self) -> dict[str, str]:
         """Return what the status should show, by the name of the job."""
-        found = {"releasing": self._error[:400]} if self._error else {}
+        errors = {"copying": self.pipeline.refusal, "releasing": self._error}
+        found = {name: text[:400] for name, text in errors.items() if text}
         if self._report.longest_ms > 1000 * LONG_WAIT:
             found[WAITING] = f"programs have been waiting for free space for over {LONG_WAIT:.0f} s"
         return found
@@ -150,7 +151,8 @@ class QueueReleaser:
             try:
                 self._is_in_vain = self._step()
                 self.pipeline.check()
-                if self._error and (self.pipeline.freed > self._freed_at_error or not self.pipeline.is_busy):
+                is_idle = not self.pipeline.is_busy and not self._blocked
+                if self._error and (self.pipeline.freed > self._freed_at_error or is_idle):
                     _log.info("%s: releasing is working again", volume.name)
                     self._error = ""
             except (ScoutfsError, OSError) as error:

@@ -39,7 +39,7 @@ def queued(
         for file in readable_files(volume, list(times)):
             if times[file.inode.ino] > now + seconds:
                 FileMarker(volume).mark(file)
-            if file.inode.nlink:
+            if marks.is_tracked(file):
                 # Users control the size of the other xattrs, and the number of names and extents.
                 own = {name: value for name, value in file.xattrs.items() if marks.is_mark(name)}
                 found.append((times[file.inode.ino], Description(file.inode, own, [])))

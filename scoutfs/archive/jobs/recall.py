@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from functools import partial
 
-from scoutfs.api import BlockedCall, Description, Inode, ScoutfsError
+from scoutfs.api import BlockedCall, Description, Inode, MountedVolume, ScoutfsError
 from scoutfs.archive.catalog import catalog
 from scoutfs.archive.files import marks
 from scoutfs.archive.files.contents import NO_COPY, BadCopy, FileChanged, PackReader, StoredCopy
@@ -15,20 +15,27 @@ from scoutfs.archive.files.ranges import RecallRange
 from scoutfs.archive.files.scanner import FileMarker
 from scoutfs.archive.files.volume import ArchivedVolume
 from scoutfs.archive.jobs.copier import Outcome, Progress, no_progress
-from scoutfs.archive.jobs.releaser import SORTED_MAX, in_pack_order, outcome_of, release
+from scoutfs.archive.jobs.releaser import SORTED_MAX, give_back, in_pack_order, outcome_of
 from scoutfs.archive.targets import packs
 from scoutfs.archive.targets.packs import BLOCK_SIZE, PIECE_SIZE, Segment
-from scoutfs.archive.targets.targets import ColdObject, TargetError
+from scoutfs.archive.targets.targets import ColdObject
 
 STEP = 8 * PIECE_SIZE
 """Number of bytes to stage before checking again which block a program is waiting for."""
 BURST = 4 * PIECE_SIZE
 """Number of bytes of a range to stage without a pause."""
+SLICE = 32 << 10
+"""Number of bytes to stage at a time when a whole piece does not fit."""
 UNATTENDED_MAX = 4 * PIECE_SIZE
 """Number of bytes to read ahead, without a sign of the reader, before checking that the file is still open."""
 
-_Piece = tuple[int, bytes, int]
-"""Offset and verified data of a piece to stage, and the end of the range that it is part of (0 for the whole file)."""
+_Load = tuple[list[tuple[int, bytes]], int]
+"""Offsets and verified data of the pieces that one request stages, and the end of their range (0: the whole file)."""
+
+
+class _NoRoom(ScoutfsError):
+    def __init__(self) -> None:
+        super().__init__("it does not fit: the volume is full, and no other file can be released", errno.ENOSPC)
 
 
 def recall_all(volume: ArchivedVolume, inos: Iterable[int], progress: Progress = no_progress) -> Iterator[Outcome]:
@@ -59,8 +66,13 @@ def recall(
         FileMarker(volume).mark(file, marks.used_at(file, int(volume.clock.now())) | {marks.FETCHED: None})
     if not file.inode.offline_blocks:
         return
-    with _opened_copy(volume, reader, file) as copy:
-        _stage(volume, file.inode, _all_pieces(volume, file.inode, copy, wanted), progress)
+    try:
+        with _opened_copy(volume, reader, file) as copy:
+            _stage(volume, file.inode, _all_pieces(volume, file.inode, copy, wanted), progress)
+    except _NoRoom:
+        if FileMarker(volume).rule(file):  # no job releases such a file, so its part would keep the volume full
+            give_back(volume, ino)
+        raise
     # Remove the RELEASED mark now rather than leave it to the service, because the next write makes the record stale.
     FileMarker(volume).mark(volume.describe(ino) or file, {marks.FAILURE: None} if marks.failure(file) else {})
 
@@ -72,35 +84,61 @@ def recall_range(
     run: int = 0,
     calls: Callable[[], Sequence[BlockedCall]] = tuple,
     progress: Progress = no_progress,
+    squeezed: set[int] | None = None,
 ) -> tuple[int, int] | None:
     """Bring online the range that a reader is waiting for, and read ahead.  Raises the errors of `recall`.
 
     run: length in bytes of the reader's sequential run up to here; see `ranges`
     calls: returns the calls that are waiting for the file now
+    squeezed: the offsets for which the file itself has been released lately; this call may add its own
 
     Returns the offset at which the reader will wait next if it goes on, and the length of its run by then.  Returns
     None if no offline data follows, or if the reader has left or has already been served.
     """
+    squeezed = set() if squeezed is None else squeezed
     try:
-        return _recall_range(volume, reader, call, run, calls, progress)
-    except ScoutfsError as error:
-        file = volume.describe(call.ino) if error.errno == errno.ENOSPC else None
-        if file is None or isinstance(error, TargetError):
+        return _recall_range(volume, reader, call, partial(RecallRange, call.offset, run), calls, progress)
+    except (BadCopy, _NoRoom) as error:
+        inode = _if_offline(volume, call)
+        if inode is None:
+            _note_fetch(volume, call.ino)  # only the read-ahead has failed
+            return None
+        if isinstance(error, BadCopy):
+            if inode.size <= PIECE_SIZE:
+                raise  # otherwise the damage may be in another piece of the range
+        elif call.offset in squeezed:
+            raise  # one read needs more than fits, and would forever displace its own beginning
+        else:
+            # Nothing else can be released, but a reader does not need the other parts of its own file.
+            squeezed.add(call.offset)
+            give_back(volume, call.ino)
+    try:
+        return _recall_range(volume, reader, call, partial(RecallRange.least, call.offset), tuple, progress)
+    except BadCopy, _NoRoom:
+        if _if_offline(volume, call):
             raise
-        if _next_offline(volume, file.inode, call.offset) != call.offset:
-            return None  # only the read-ahead did not fit
-        if file.inode.online_blocks * BLOCK_SIZE < PIECE_SIZE:
-            raise
-    # Nothing else can be released, but a reader does not need the other parts of its own file.
-    list(release(volume, [call.ino]))
-    return _recall_range(volume, reader, call, 0, calls, progress)
+    _note_fetch(volume, call.ino)
+    return None
+
+
+def _note_fetch(volume: ArchivedVolume, ino: int) -> None:
+    """Mark a file whose range was cut short.  Otherwise its part would be kept like that of a whole-file recall."""
+    if file := volume.describe(ino):
+        is_first = marks.FETCHED not in file.xattrs
+        FileMarker(volume).mark(file, marks.fetched(file, int(volume.clock.now()), was_offline=is_first))
+
+
+def _if_offline(volume: ArchivedVolume, call: BlockedCall) -> Inode | None:
+    """Return the inode of a call if the block that it waits for is still offline."""
+    file = volume.describe(call.ino)
+    return file.inode if file and _next_offline(volume, file.inode, call.offset) == call.offset else None
 
 
 def _recall_range(
     volume: ArchivedVolume,
     reader: PackReader,
     call: BlockedCall,
-    run: int,
+    range_for: Callable[[int], RecallRange],
     calls: Callable[[], Sequence[BlockedCall]],
     progress: Progress,
 ) -> tuple[int, int] | None:
@@ -110,10 +148,12 @@ def _recall_range(
     inode = file.inode
     if inode.online_blocks and _next_offline(volume, inode, call.offset) != call.offset:
         return None
-    wanted = RecallRange(call.offset, run, inode.size)
+    wanted = range_for(inode.size)
     with _opened_copy(volume, reader, file) as copy:
         pieces = _range_pieces(volume, inode, copy, wanted, calls)
-        if inode.size > BURST:
+        if wanted.is_least:
+            pieces = _in_slices(pieces)
+        elif inode.size > BURST:
             pieces = _in_bursts(pieces)
         with closing(pieces):
             _stage(volume, inode, pieces, progress)
@@ -158,7 +198,7 @@ def _opened_copy(volume: ArchivedVolume, reader: PackReader, file: Description) 
 
 def _all_pieces(
     volume: ArchivedVolume, inode: Inode, copy: StoredCopy, wanted: Callable[[], int | None]
-) -> Iterator[_Piece]:
+) -> Iterator[_Load]:
     """Yield all offline pieces of a file, starting where a program is waiting."""
     _punch_holes(volume, inode, copy, 0, packs.whole_blocks(inode.size))
     position = 0
@@ -169,12 +209,40 @@ def _all_pieces(
             is_just_ahead = 0 < position <= offset < position + STEP
             if not is_just_ahead:
                 position = offset
-        segment = next(_offline(volume, inode, position), None) or next(_offline(volume, inode, 0), None)
-        if segment is None:
+        segments = _step(_offline(volume, inode, position)) or _step(_offline(volume, inode, 0))
+        if not segments:
             return
-        segment_start, segment_end = segment
-        position = min(segment_end, segment_start // STEP * STEP + STEP)
-        yield from (_verified(inode, copy, piece) for piece in packs.pieces([(segment_start, position)]))
+        position = segments[-1][1]
+        yield from (_verified(inode, copy, pieces) for pieces in _loads(segments))
+
+
+def _step(segments: Iterable[Segment]) -> list[Segment]:
+    """Return the first segments, with up to `STEP` bytes.  The last one is cut only at a multiple of that."""
+    found: list[Segment] = []
+    size = 0
+    for start, end in segments:
+        stop = min(end, start // STEP * STEP + STEP)
+        size += stop - start
+        if size > STEP:
+            break
+        found.append((start, stop))
+        if stop < end:
+            break
+    return packs.joined(found)
+
+
+def _loads(segments: Iterable[Segment]) -> Iterator[list[Segment]]:
+    """Split segments into pieces, and group the short ones.  Each request costs more than a few blocks do."""
+    load: list[Segment] = []
+    size = 0
+    for start, end in packs.pieces(segments):
+        if size + end - start > PIECE_SIZE or len(load) == MountedVolume.RUNS_MAX:
+            yield load
+            load, size = [], 0
+        load.append((start, end))
+        size += end - start
+    if load:
+        yield load
 
 
 def _range_pieces(
@@ -183,7 +251,7 @@ def _range_pieces(
     copy: StoredCopy,
     wanted: RecallRange,
     calls: Callable[[], Sequence[BlockedCall]],
-) -> Generator[_Piece]:
+) -> Generator[_Load]:
     """Yield the offline pieces of a range, which grows or shrinks meanwhile, until the file has no readers left."""
     position = wanted.start
     attended = wanted.start
@@ -191,14 +259,15 @@ def _range_pieces(
         # Blocks are preallocated only up to `limit`, because no holes have been punched after it.
         limit = wanted.end
         _punch_holes(volume, inode, copy, position, limit)
-        for start, end in packs.pieces(packs.joined(_offline(volume, inode, position, limit))):
+        for pieces in _loads(packs.joined(_offline(volume, inode, position, limit))):
+            start, end = pieces[0][0], pieces[-1][1]
             if start >= attended + UNATTENDED_MAX and not start % PIECE_SIZE:
                 attended = start
                 wanted.is_abandoned = not _is_open(volume, inode.ino)
             if wanted.is_abandoned or start >= wanted.end:
                 return
             copy.read_ahead_to(wanted.end)
-            yield _verified(inode, copy, (start, end), min(limit, wanted.end))
+            yield _verified(inode, copy, pieces, min(limit, wanted.end))
             wanted.follow(calls(), end)
             attended = max(attended, wanted.reader)
         position = limit
@@ -212,49 +281,55 @@ def _punch_holes(volume: ArchivedVolume, inode: Inode, copy: StoredCopy, first: 
     """Restore the holes in a range.  Do this before staging, which preallocates blocks that cannot be punched."""
     if copy.stored == inode.size:
         return
-    for segment in _offline(volume, inode, first, limit):
-        for start, end in copy.holes(*segment):
-            try:
-                volume.punch_offline(inode.ino, start, end - start, inode.data_version)
-            except ScoutfsError as error:
-                if error.errno != errno.EINVAL:  # EINVAL: the range has preallocated blocks, so stage zeros instead
-                    raise
+    holes = (hole for segment in _offline(volume, inode, first, limit) for hole in copy.holes(*segment))
+    # A range that has preallocated blocks stays offline, and gets zeros instead.
+    volume.punch_runs(inode.ino, ((start, end - start) for start, end in holes), inode.data_version)
 
 
-def _stage(volume: ArchivedVolume, inode: Inode, pieces: Iterable[_Piece], progress: Progress) -> None:
+def _stage(volume: ArchivedVolume, inode: Inode, pieces: Iterable[_Load], progress: Progress) -> None:
     """Stage pieces of a file.  On a full volume, each waits for its turn in the cluster's queue."""
-    for start, data, limit in pieces:
+    for runs, limit in pieces:
         try:
-            volume.stage(inode.ino, start, data, inode.data_version, limit)
+            if len(runs) == 1:
+                volume.stage(inode.ino, *runs[0], inode.data_version, limit)
+            else:
+                volume.stage_runs(inode.ino, runs, inode.data_version)
         except ScoutfsError as error:
             if error.errno != errno.ENOSPC:
                 raise
-            text = "it does not fit: the volume is full, and no other file can be released"
-            raise ScoutfsError(text, errno.ENOSPC) from error
-        progress(packs.whole_blocks(len(data)))
+            raise _NoRoom from error
+        progress(sum(packs.whole_blocks(len(data)) for _, data in runs))
 
 
-def _verified(inode: Inode, copy: StoredCopy, piece: Segment, limit: int = 0) -> _Piece:
-    start, end = piece
-    return start, copy.read(start, min(end, inode.size)), limit
+def _verified(inode: Inode, copy: StoredCopy, pieces: list[Segment], limit: int = 0) -> _Load:
+    return [(start, copy.read(start, min(end, inode.size))) for start, end in pieces], limit
 
 
-def _in_bursts(pieces: Iterator[_Piece]) -> Generator[_Piece]:
+def _in_slices(pieces: Iterable[_Load]) -> Generator[_Load]:
+    """Cut pieces into slices, because a request gets its space only as a whole."""
+    for runs, _ in pieces:
+        for start, data in runs:
+            for at in range(0, len(data), SLICE):
+                yield [(start + at, data[at : at + SLICE])], start + at + SLICE
+
+
+def _in_bursts(pieces: Iterator[_Load]) -> Generator[_Load]:
     """Yield pieces `BURST` bytes at a time, while a thread downloads and verifies the next ones.
 
     In each pause between two pieces, a reader on another node would take the cluster lock for a whole tenure.
     """
 
-    def fill(burst: list[_Piece]) -> None:
-        for offset, data, limit in pieces:
-            burst.append((offset, data, limit))
-            if offset + len(data) >= min(limit, burst[0][0] + BURST):
+    def fill(burst: list[_Load]) -> None:
+        for runs, limit in pieces:
+            burst.append((runs, limit))
+            (offset, data), first = runs[-1], burst[0][0][0][0]
+            if offset + len(data) >= min(limit, first + BURST):
                 return
 
     with ThreadPoolExecutor(1) as pool:
-        burst: list[_Piece] = []
+        burst: list[_Load] = []
         while True:
-            following: list[_Piece] = []
+            following: list[_Load] = []
             filled = pool.submit(fill, following)
             yield from burst
             burst = following

@@ -48,11 +48,14 @@ def release(
     progress: Progress = no_progress,
     spared: Spared = none_spared,
     tenure_age: float = 0.0,
+    *,
+    gives_back: bool = False,
 ) -> Iterator[Outcome]:
     """Release the files that match their copies.  A file with a bad copy is queued for copying.  Raises TargetError.
 
     spared: called between the comparison and the release
     tenure_age: see `catalog.recent_tenure`
+    gives_back: release a file that is partly offline even if it is pinned or skipped
     """
     reader = PackReader(volume)
     for batch in catalog.batches(inos, SORTED_MAX):
@@ -65,7 +68,7 @@ def release(
             end = volume.clock.uptime() + TURN
             while rest and volume.clock.uptime() < end:
                 ino = rest.pop()
-                _, error = outcome_of(ino, partial(_check, volume, marker, reader, ino, compared))
+                _, error = outcome_of(ino, partial(_check, volume, marker, reader, ino, compared, gives_back))
                 outcomes[ino] = error
             for ino in spared(list(compared)):
                 del compared[ino]
@@ -73,10 +76,19 @@ def release(
                 catalog.check_tenure(volume, tenure)
                 marker = FileMarker(volume)
                 for ino, (file, outline) in compared.items():
-                    _, error = outcome_of(ino, partial(_release, volume, marker, file, outline, progress))
+                    _, error = outcome_of(ino, partial(_release, volume, marker, file, outline, progress, gives_back))
                     outcomes[ino] = error
                 volume.sync()
             yield from outcomes.items()
+
+
+def give_back(volume: ArchivedVolume, ino: int) -> None:
+    """Release the recalled part of a file that does not fit, if that is possible.  Raises TargetError."""
+    try:
+        list(release(volume, [ino], gives_back=True))
+    except TargetError as error:
+        if not error.refuses_writes:  # a volume that does not own its archive releases nothing
+            raise
 
 
 def verify(volume: ArchivedVolume, inos: Iterable[int], progress: Progress = no_progress) -> Iterator[Outcome]:
@@ -109,13 +121,18 @@ def in_pack_order(volume: ArchivedVolume, inos: Iterable[int]) -> list[int]:
 
 
 def _check(
-    volume: ArchivedVolume, marker: FileMarker, reader: PackReader, ino: int, matches: dict[int, _Compared]
+    volume: ArchivedVolume,
+    marker: FileMarker,
+    reader: PackReader,
+    ino: int,
+    matches: dict[int, _Compared],
+    gives_back: bool,
 ) -> None:
     """Compare a file with its copy, and add it to `matches` if they match.  Skip a file with nothing to release."""
     file = volume.describe(ino, lasting=True)
     if file is None:
         raise FileChanged
-    record = _record_for_release(volume, marker, file)
+    record = _record_for_release(volume, marker, file, gives_back)
     if record is None:
         return
     try:
@@ -134,13 +151,18 @@ def _check(
 
 
 def _release(
-    volume: ArchivedVolume, marker: FileMarker, compared: Description, outline: bytes, progress: Progress
+    volume: ArchivedVolume,
+    marker: FileMarker,
+    compared: Description,
+    outline: bytes,
+    progress: Progress,
+    gives_back: bool,
 ) -> None:
     inode = compared.inode
     file = volume.describe(inode.ino)
     if file is None or not decisions.has_same_copy(compared, file):
         raise FileChanged
-    if _record_for_release(volume, marker, file) is None:
+    if _record_for_release(volume, marker, file, gives_back) is None:
         return
     try:
         volume.release(inode.ino, 0, packs.whole_blocks(inode.size), inode.data_version)
@@ -156,9 +178,11 @@ def _release(
         marker.mark(volume.describe(inode.ino) or file, changes)
 
 
-def _record_for_release(volume: ArchivedVolume, marker: FileMarker, file: Description) -> CopyRecord | None:
+def _record_for_release(
+    volume: ArchivedVolume, marker: FileMarker, file: Description, gives_back: bool
+) -> CopyRecord | None:
     """Return a file's copy record, or None if it has nothing to release.  Raises ScoutfsError if it is not eligible."""
-    rule = marker.rule(file)
+    rule = b"" if gives_back and file.inode.offline_blocks else marker.rule(file)
     step = decisions.release_step(file, volume.policy, rule)
     if step is ReleaseStep.COMPARE:
         return marks.current_record(file, volume.policy)

@@ -4,7 +4,7 @@ import json
 import os
 import pwd
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import islice
@@ -131,16 +131,17 @@ class ArchiveStatus(NamedTuple):
         if self.policy and self.has_recaller is False and (self.worker or self.is_led_by_module):
             yield f"the archive service is not running on this host: {START}"
         # Jobs that fail on one host with the same error share a line.
-        failing = {
-            ("this host" if name == RECALLING else self.worker, text): name for name, text in self.errors.items()
-        }
-        for (host, text), name in failing.items():
+        failing = defaultdict[tuple[str, str], list[str]](list)
+        for name, text in self.errors.items():
+            failing["this host" if name == RECALLING else self.worker, text].append(name)
+        for (host, text), (*others, name) in failing.items():
             if text in (READS_ONLY, RESTORE_INCOMPLETE):
                 yield f"no files are copied, because {text}"
             elif name == WAITING:
                 yield text
             elif text != KEY_IS_LOST:
-                yield f"{name} is failing on {host}: {text}" if host else f"{name} is failing: {text}"
+                jobs = f"{', '.join(others)} and {name} are" if others else f"{name} is"
+                yield f"{jobs} failing on {host}: {text}" if host else f"{jobs} failing: {text}"
         yield from {f"programs are waiting for {waiter['for']}" for waiter in self.waiters if waiter["is_fault"]}
         if self.is_late:
             age = age_text(self.oldest_age)

@@ -5,6 +5,7 @@ import logging
 import threading
 import time
 from collections import Counter
+from collections.abc import Sequence
 from itertools import chain
 from typing import Any, NamedTuple, NoReturn
 
@@ -68,6 +69,8 @@ class WaiterService:
         """The calls whose recalls are in progress, by inode number."""
         self._delays: dict[int, _Delay] = {}
         """Backoffs by inode number."""
+        self._squeezed: dict[int, set[int]] = {}
+        """For each file, the offsets for which it was released to make room, since it was last without a reader."""
         self._reader = PackReader(volume, SharedWindows())
         self._busy_at = time.monotonic()
 
@@ -83,6 +86,7 @@ class WaiterService:
             self._readers = readers
             self._writers = {call.ino: call for call in calls if call.needs_space}
             self._delays = {ino: it for ino, it in self._delays.items() if ino in self._readers}
+            self._squeezed = {ino: it for ino, it in self._squeezed.items() if ino in self._readers}
             if self._readers or self._running:
                 self._busy_at = time.monotonic()
             elif time.monotonic() - self._busy_at > CACHE_IDLE:
@@ -163,7 +167,7 @@ class WaiterService:
             return
         except (ScoutfsError, OSError) as error:
             if error.errno != errno.ESTALE:  # ESTALE: the file was truncated during the recall
-                volume.fail_waiters(ino, errno.ENOSPC if error.errno == errno.ENOSPC else errno.EIO)
+                volume.fail_waiters(ino, errno.ENOSPC if error.errno == errno.ENOSPC else errno.EIO, like=call)
                 _log.error("%s: inode %d cannot be recalled: %s", volume.name, ino, error)
                 volume.sync()
         with self._changed:
@@ -176,7 +180,12 @@ class WaiterService:
         ino = call.ino
         with self._changed:
             run = self._runs.pop((ino, call.offset // NEAR), 0)
-        if following := recall_range(self._volume, self._reader, call, run, lambda: self._readers.get(ino, ()), count):
+            squeezed = self._squeezed.setdefault(ino, set())
+
+        def calls() -> Sequence[BlockedCall]:
+            return self._readers.get(ino, ())
+
+        if following := recall_range(self._volume, self._reader, call, run, calls, count, squeezed):
             offset, run = following
             with self._changed:
                 self._runs[ino, offset // NEAR] = run

@@ -103,9 +103,17 @@ def check_stage(inode: AnyInode, offset: int, length: int, data_version: int) ->
 
 
 def punch_offline(
-    batch: WriteBatch, ino: int, offset: int, length: int, data_version: int, even_if_retained: bool = False
+    batch: WriteBatch,
+    ino: int,
+    offset: int,
+    length: int,
+    data_version: int,
+    even_if_retained: bool = False,
+    extents_max: int = 0,
 ) -> int:
     """Turn offline blocks of a file into a hole.
+
+    extents_max: if not 0, a lower limit than `PUNCHED_MAX`
 
     Processes as much as fits in one transaction.  Returns the offset at which to continue, or `offset` + `length` when
     done.  Raises BadRange, WrongType, Stale if the data version differs, NotPermitted for a retained file, Refused for
@@ -122,7 +130,7 @@ def punch_offline(
         raise NotPermitted(f"inode {ino} is retained")
     block = offset // BLOCK_SIZE
     end = (offset + length) // BLOCK_SIZE
-    for number in range(PUNCHED_MAX):
+    for number in range(extents_max or PUNCHED_MAX):
         found = extent_at(batch, ino, block)
         if found is None or found.start >= end:
             block = end

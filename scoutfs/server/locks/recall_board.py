@@ -25,22 +25,27 @@ class RecallBoard:
         Returns that list with any recall errors filled in, or [] if no node has an archiver.
         """
         self._expire(now)
-        errors = {entry.ino: entry.error for entry in self._posts.get(rid, (0, []))[1]}
-        self._posts[rid] = now, [entry for entry in wanted if not errors.get(entry.ino)]
-        return [entry._replace(error=errors.get(entry.ino, 0)) for entry in wanted] if self._takers else []
+        failed = [entry for entry in self._posts.get(rid, (0, []))[1] if entry.error]
+        wanted = [_with_error(entry, failed) for entry in wanted]
+        self._posts[rid] = now, [entry for entry in wanted if not entry.error]
+        return wanted if self._takers else []
 
     def take(self, rid: int, failed: Sequence[WantedBlock], now: float) -> list[WantedBlock]:
         """Record an archiver node's failed recalls, and return the blocks that it should recall next."""
         self._takers[rid] = now
         self._expire(now)
-        errors = {entry.ino: entry.error for entry in failed}
         takers = sorted(self._takers)
         share: list[WantedBlock] = []
         for _, wanted in self._posts.values():
-            wanted[:] = [entry._replace(error=errors.get(entry.ino, entry.error)) for entry in wanted]
+            wanted[:] = [_with_error(entry, failed) for entry in wanted]
             share += [entry for entry in wanted if not entry.error and takers[entry.ino % len(takers)] == rid]
         return share
 
     def _expire(self, now: float) -> None:
         self._posts = {rid: post for rid, post in self._posts.items() if now - post[0] < LIFETIME}
         self._takers = {rid: seen for rid, seen in self._takers.items() if now - seen < LIFETIME}
+
+
+def _with_error(entry: WantedBlock, failed: Sequence[WantedBlock]) -> WantedBlock:
+    failure = next(filter(entry.is_failed_by, failed), entry)
+    return entry._replace(error=failure.error, is_exact=failure.is_exact)

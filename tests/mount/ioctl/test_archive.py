@@ -18,7 +18,7 @@ from scoutfs.format import ioctl as abi
 from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.readwrite.open_file import ReadWriteOpenFile
 from tests.deadlines import until
-from tests.mount.ioctl.programs import USER, Served
+from tests.mount.ioctl.programs import DATA_AT, USER, Served
 from tests.mount.memory_client import Held
 
 BLOCK = 4096
@@ -149,6 +149,26 @@ async def test_punched_offline_data_is_a_hole():
     assert await mount.result(abi.PUNCH_OFFLINE, ino, **part) == 0
     assert bytes(await opened(mount, ino).read(BLOCK, 2 * BLOCK)) == bytes(2 * BLOCK)
     assert mount.world.inode(ino).offline_blocks == 19
+
+
+async def test_many_ranges_are_punched_and_staged_at_once_and_online_data_stays():
+    async def request(ioctl: abi.Ioctl, runs: list[tuple[int, int]], data: bytes = b"") -> int:
+        rows = b"".join(abi.RUN.pack(block * BLOCK, count * BLOCK) for block, count in runs)
+        mount._data = rows + data
+        fields = {"ino": ino, "data_version": version(mount, ino), "count": len(runs)}
+        return await mount.result(ioctl, ino, rows=DATA_AT, data=DATA_AT + len(rows), **fields)
+
+    mount = Served()
+    ino = make(mount, b"file", bytes(80 * BLOCK))
+    fields = {"offset": 0, "length": 80 * BLOCK, "data_version": version(mount, ino)}
+    assert await mount.result(abi.RELEASE, ino, **fields) == 0
+    data = [bytes([number + 1]) * BLOCK for number in range(40)]
+    assert await request(abi.STAGE_RUNS, [(2 * number, 1) for number in range(40)], b"".join(data)) == 40 * BLOCK
+    assert await request(abi.PUNCH_RUNS, [(2 * number + 1, 2) for number in range(40)]) == 0
+    assert mount.world.inode(ino).offline_blocks == 0
+    assert bytes(await opened(mount, ino).read(0, 80 * BLOCK)) == bytes(BLOCK).join([*data, b""])
+    for runs in [], [(0, 0)], [(0, 2), (1, 1)], [(0, 257)]:
+        assert await request(abi.STAGE_RUNS, runs) == -errno.EINVAL
 
 
 async def test_a_move_uses_several_transactions():

@@ -227,7 +227,8 @@ class Checker:
         listing = self.server.client.list_objects_v2(Bucket="bucket", Prefix="soak/catalog/")
         with contextlib.suppress(self.server.client.exceptions.NoSuchKey):  # a service has collected it
             self._flip(self.dice.choice(listing["Contents"])["Key"])
-        wait_until(lambda: not self.run(nr, "collect", self.roots[nr], check=False).returncode, "a clean round", 200)
+        collect = "collect", "--end-hold", self.roots[nr]  # there is one if the object's writer has just crashed
+        wait_until(lambda: not self.run(nr, *collect, check=False).returncode, "a clean round", 200)
 
     def throttle(self, nr: int) -> None:
         """Answer each request for a pack with 503, which is no damage."""
