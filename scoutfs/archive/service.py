@@ -27,7 +27,7 @@ from scoutfs.archive.files.marks import WorkQueue
 from scoutfs.archive.files.policy import DAY
 from scoutfs.archive.files.scanner import FileMarker, Scanner, readable_files, skipping_damage
 from scoutfs.archive.files.volume import MODULE_LEADS, ArchivedVolume, read_fsid, read_policy
-from scoutfs.archive.jobs import collector, recall, space, status
+from scoutfs.archive.jobs import collector, holdings, recall, space, status
 from scoutfs.archive.jobs.copier import FILES_MAX
 from scoutfs.archive.jobs.expiry import round_interval
 from scoutfs.archive.jobs.heartbeat import Beat, Heartbeat
@@ -202,6 +202,7 @@ class _Background:
             "cataloging": (self._catalog, lambda: min(volume.policy.copy_after, 60)),
             "reviewing": (self._review, lambda: min(6 * max(volume.policy.copy_after, 1), REVIEW_INTERVAL)),
             "collecting": (self._collect, lambda: REVIEW_INTERVAL),
+            "measuring": (self._measure, lambda: ABORT_INTERVAL),
             "aborting uploads": (volume.abort_abandoned_uploads, lambda: ABORT_INTERVAL),
         }
         for name, (job, interval) in jobs.items():
@@ -275,6 +276,11 @@ class _Background:
         self._keeper = keeper
         head = CatalogHead(**self._volume.note("head"))
         index.extend_recent(self._volume.target, head.base, head.number)
+        holdings.add_catalog(self._volume)
+
+    def _measure(self) -> None:
+        if not holdings.read(self._volume).is_measured:
+            holdings.measure(self._volume)
 
     def _copy(self, queue: WorkQueue) -> None:
         inodes = space.resting(self._volume, queue, self._watches[queue])
@@ -322,7 +328,7 @@ class _Background:
         collector.update_round_ages(volume)
         # A copy that a round has thawed must be read before it is cold again.
         interval = DAY if note.get("error") or note.get("is_in_doubt") else round_interval(volume.policy)
-        if has_waited(note["time"], now, interval):
+        if has_waited(note["time"], now, interval) and not (volume.is_paused or volume.is_leaving):
             collected = collector.collect(volume, is_scheduled=True)
             _log.info("%s: %s", volume.name, collector.summary(collected))
             for problem in collected.problems:

@@ -1,4 +1,4 @@
-"""The one grammar for the numbers that people type: counts, sizes, percentages and durations (scoutfs(8), VALUES).
+"""The one grammar for the numbers that people type: counts, sizes, rates, durations and more (scoutfs(8), VALUES).
 
 Commands, mount options, control files and settings all use it.  Each parser accepts what any command prints, and raises
 `BadValue` with an example for text that has no meaning or more than one.  Pure.
@@ -15,6 +15,9 @@ U64_MAX = 2**64 - 1
 
 SIZE_UNITS: Mapping[str, int] = frozendict({letter: 1024**power for power, letter in enumerate("KMGTPE", 1)})
 """Bytes of each unit.  `G`, `GB` and `GiB` are the same, as for the kernel module's tools."""
+
+TIME_OF_DAY = r"([0-9]{1,2})(?::([0-9]{2})(?::([0-9]{2}))?| ?(?=[ap]m))(?: ?([ap]m))?"
+"""Pattern of a time of day, in any case.  A bare number is none."""
 
 _COUNT_UNITS: Mapping[str, int] = frozendict({letter: 1000**power for power, letter in enumerate("KMGT", 1)})
 
@@ -78,6 +81,25 @@ def parse_size(text: str, bare: int = 1) -> int:
     if size > U64_MAX:
         raise BadValue(f"'{text}' is too large: a size must be less than 16 EiB")
     return size
+
+
+def parse_rate(text: str) -> int:
+    """Parse bytes per second: a size, with or without `/s`."""
+    size = re.sub(r"\s*/\s*s(ec|econd)?$", "", text.strip(), flags=re.IGNORECASE)
+    if re.search(r"(?:[KMGTkmgt]b|(?i:bits?|bps))$", size):
+        raise BadValue(f"'{text}' could mean bits: write bytes per second, as in 12M or 12MiB/s for 100 Mbit/s")
+    return parse_size(size)
+
+
+def parse_time_of_day(text: str) -> int:
+    """Parse a time such as `8:00`, `17:30:15` or `6pm` into seconds after midnight.  `24:00` is the same as `0:00`."""
+    if found := re.fullmatch(TIME_OF_DAY, text.strip().lower()):
+        hour, minute, second = (int(it or 0) for it in found.groups()[:3])
+        is_hour = 1 <= hour <= 12 if found[4] else (hour, minute, second) <= (24, 0, 0)
+        if is_hour and minute < 60 and second < 60:
+            hour = hour % 12 + 12 * (found[4] == "pm") if found[4] else hour % 24
+            return 3600 * hour + 60 * minute + second
+    raise BadValue(f"'{text}' is not a time of day, such as 08:00, 17:30 or 6pm")
 
 
 def parse_percent(text: str) -> float:

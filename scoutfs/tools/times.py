@@ -10,7 +10,7 @@ lazy from datetime import UTC, datetime, timedelta, timezone, tzinfo
 lazy from dateutil import parser as dates  # type: ignore[import-untyped]
 
 from scoutfs.errors import BadValue
-from scoutfs.host.amounts import parse_milliseconds, parse_number
+from scoutfs.host.amounts import TIME_OF_DAY, parse_milliseconds, parse_number
 
 _NANOSECONDS = 1_000_000_000
 _DECIMALS = 9
@@ -58,7 +58,7 @@ def _calendar_time(text: str, now_ns: int) -> int:
         return now_ns - _DAYS_BACK[word.lower()] * 86400 * _NANOSECONDS
     if word.lower() in _DAYS_BACK:
         text = f"{now.date() - timedelta(days=_DAYS_BACK[word.lower()])} {clock}"
-    elif re.fullmatch(r"[0-9]{1,2}:[0-9:]+( ?[ap]m)?", text, re.IGNORECASE):
+    elif re.fullmatch(TIME_OF_DAY, text, re.IGNORECASE):
         text = f"{now.date()} {text}"
     try:
         moment = datetime.fromisoformat(text)

@@ -18,6 +18,7 @@ from typing import NamedTuple
 from scoutfs.api import Description, FileUse, IndexedInode, Inode, Rule, ScoutfsError
 from scoutfs.archive.files.lock_files import FOLDER, LOCKS, ROOT_INO
 from scoutfs.archive.files.quotas import QuotaLimits
+from scoutfs.archive.files.throttle import Throttle
 from scoutfs.archive.files.volume import ArchivedVolume, upload_number
 from scoutfs.files.data.extents import DataExtent, ExtentFlag
 from scoutfs.files.xattr.indexes import Total
@@ -55,6 +56,7 @@ class MemoryVolume(ArchivedVolume):
         self._seq, self._last_ino = 1, 0
         self._held: list[str] = []
         self._uploads: set[int] = set()
+        self.throttle = Throttle(self)
         self._target, self._opening = None, threading.Lock()
         self.create(stat.S_IFDIR | 0o755)
         self.link(folder := self.create(stat.S_IFDIR | 0o755), ROOT_INO, FOLDER.encode())
@@ -71,6 +73,7 @@ class MemoryVolume(ArchivedVolume):
         """Return a snapshot, whose changes do not affect this volume."""
         other = copy.copy(self)
         other.nodes, other.root, other._held = dict(self.nodes), MemoryRoot(other), []
+        other.throttle = Throttle(other)
         return other
 
     def lose_power(self) -> None:

@@ -15,6 +15,8 @@ CASES = [
     ("scoutfs quorum wat", {"watch"}),
     ("scoutfs quota-list /etc/os-rel", {"/etc/os-release"}),
     ("scoutfs archive status /etc/os-rel", {"/etc/os-release"}),
+    ("scoutfs archive le", {"leave"}),
+    ("scoutfs archive du --m", {"--max-depth"}),
     ("scoutfs help --a", {"--all"}),
     ("scoutfs cluster u", {"up"}),
     ("scoutfs fsck --j", {"--json"}),

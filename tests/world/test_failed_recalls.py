@@ -99,16 +99,14 @@ def test_a_reader_needs_room_only_for_one_read(world: World) -> None:
 def test_a_deleted_file_that_was_recalled_makes_room_for_a_writer(world: World) -> None:
     server, reader = world.start(1, 1, data_blocks=VOLUME // 4096)
     init_archive(server)
-    data = add_released(server, "file", MIB)
-    leave_room(server, MIB + 2 * CHUNK)
+    data = add_released(server, "file", 2 * CHUNK)
+    leave_room(server, 3 * CHUNK)
     ArchiveService(server)
     shell = reader.shell()
     file = shell.call("open", "file", os.O_RDONLY | os.O_DIRECT)
     server.run(SystemCalls.unlink, "file")
     assert shell.call("read", file, 0, CHUNK) == data[:CHUNK]
-    print("T", world.now)
-    server.run(write, "new", 4 * CHUNK)
-    print("T", world.now)
+    server.run(write, "new", 2 * CHUNK)
     assert shell.call("read", file, CHUNK, CHUNK) == data[CHUNK:][:CHUNK]
 
 

@@ -3,8 +3,10 @@
 The modules:
 
     volume                          the handle on a volume and its target
-    policy                          the archive's settings
     key_note                        the note with the key of an encrypted archive
+    policy, bandwidth               the archive's settings, and the schedule that is one of them
+    orders                          the administrator's orders to pause and to leave
+    throttle                        each process's share of the bandwidth
     lock_files                      the locks that all hosts share
     marks                           a file's state, and the xattrs that put it into work queues and totals
     scanner                         updates of the marks, following the meta_seq index

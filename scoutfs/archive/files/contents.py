@@ -11,6 +11,7 @@ from tempfile import SpooledTemporaryFile
 from typing import IO, Protocol
 
 from scoutfs.api import Inode, MountedVolume, ScoutfsError
+from scoutfs.archive.files.throttle import Pace, no_pace
 from scoutfs.archive.files.volume import GONE, ArchivedVolume
 from scoutfs.archive.targets import packs
 from scoutfs.archive.targets.cold import ColdObjects
@@ -95,9 +96,11 @@ class PackReader:
     """Thread-safe reader of packs.  It reads ahead, so that adjacent files in a pack share one request.
 
     windows: cache to use, by default a new one.  Verification needs a fresh cache, so that it really reads the target.
+    pace: called before each download
     """
 
-    def __init__(self, volume: ArchivedVolume, windows: PackWindows | None = None) -> None:
+    def __init__(self, volume: ArchivedVolume, windows: PackWindows | None = None, pace: Pace = no_pace) -> None:
+        self._pace = pace
         self._volume = volume
         self._windows = windows or PackWindows()
         self._lists = ListWindows()
@@ -118,7 +121,8 @@ class PackReader:
         def fetch(start: int, end: int) -> bytes:
             return self.read(record.pack, record.offset + start, end - start, keep=record.stored <= PIECE_SIZE)
 
-        data = ReadAhead(fetch, record.stored, self.target.read_ahead_slots)
+        slots = (self.target if self._pace is no_pace else self._volume.throttle).read_ahead_slots
+        data = ReadAhead(fetch, record.stored, slots)
         with closing(data), SpooledTemporaryFile(PIECE_SIZE) as lines:
             if outline:
                 lines.rollover()  # in memory, the sections that are not loaded would take space too
@@ -166,6 +170,7 @@ class PackReader:
 
     def _get(self, name: str, start: int, end: int) -> bytes:
         self._cold.check(name)
+        self._pace(end - start)
         failures: list[TargetError] = []
         for _ in range(2):
             try:

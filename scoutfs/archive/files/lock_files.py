@@ -21,7 +21,7 @@ LOCKS = SERVICE, SPACE, PACKS, RECORDS = "service", "space", "packs", "records"
 """Lock files, in the order in which they are taken:
 
 service: held by the service that runs the background jobs; each service that reaches the target also locks one byte
-space: locked only by version 0.4.0, which does not run without it
+space: shared while offline files are created, and held to leave the archive; each throttled process locks one byte
 packs: held to change a volume's archive or the archive's owner; each upload also locks one byte of it
 records: held to change a copy record, the catalog or the policy, and to release a file; its xattrs store the notes
 """

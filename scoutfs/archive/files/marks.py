@@ -273,6 +273,14 @@ def _queues(file: Description, state: ArchiveState, policy: Policy, rule: bytes,
     return {WorkQueue.RELEASABLE: since}
 
 
+def offline_bytes(file: Description, policy: Policy) -> int:
+    """Return the bytes that a recall of a file would add.  A restored file has offline holes, which add none."""
+    inode = file.inode
+    record = current_record(file, policy)
+    data = record.stored if record else inode.size
+    return max(min(inode.offline_blocks * BLOCK_SIZE, data - inode.online_blocks * BLOCK_SIZE), 0)
+
+
 def is_tracked(file: Description) -> bool:
     """Return True if a file belongs in the work queues.  A deleted one does if it was recalled for a reader."""
     return file.inode.nlink > 0 or FETCHED in file.xattrs

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
 from scoutfs.api import ScoutfsError
+from scoutfs.archive.files.bandwidth import UNLIMITED, parse_schedule
 from scoutfs.host.amounts import SIZE_UNITS, BadValue, parse_milliseconds, parse_percent, parse_size
 
 XATTR = b"scoutfs.hide.archive.policy"
@@ -60,6 +61,7 @@ _SETTINGS: Mapping[str, _Amount | None] = frozendict(
         "release-min-size": _Amount(parse_size, {"": 1, **SIZE_UNITS}),
         "keep-deleted": _Amount(_long_duration, {"s": 1, "h": 3600, "d": DAY}),
         "scrub": _PERCENT,
+        "bandwidth": None,
     }
 )
 
@@ -69,6 +71,7 @@ class Policy(NamedTuple):
 
     archive: random name of the archive, also stored in the target's marker object
     scrub: percentage of the stored data that each audit reads
+    bandwidth: text of a `Schedule`
     fsid: volume that the policy belongs to; empty in policies of version 0.2.0
     hold: reason why nothing may be deleted from the archive; empty if there is no hold
     is_encrypted: stored only if it is true, so that version 0.4.0 refuses just those archives
@@ -86,6 +89,7 @@ class Policy(NamedTuple):
     fsid: str = ""
     hold: str = ""
     is_encrypted: bool = False
+    bandwidth: str = UNLIMITED
 
     @classmethod
     def parse(cls, data: bytes | str) -> Policy:
@@ -105,6 +109,8 @@ class Policy(NamedTuple):
         fields = self._asdict()
         if not self.is_encrypted:
             del fields["is_encrypted"]
+        if self.bandwidth == UNLIMITED:
+            del fields["bandwidth"]  # version 0.4.0 refuses it
         return json.dumps(fields).encode()
 
     @property
@@ -142,6 +148,8 @@ class Policy(NamedTuple):
                 raise ScoutfsError(f"'{setting}' is not NAME=VALUE with one of the names {', '.join(_SETTINGS)}")
             kind = _SETTINGS[name]
             try:
+                if name == "bandwidth":
+                    text = parse_schedule(text).text()
                 value = kind.parse(text) if kind else text
             except BadValue as error:
                 raise ScoutfsError(f"{name}: {error}") from error

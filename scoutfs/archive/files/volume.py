@@ -16,17 +16,20 @@ import secrets
 import struct
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, BinaryIO
 
 from scoutfs.api import Description, MountedVolume, ScoutfsError
-from scoutfs.archive.files import key_note, lock_files
+from scoutfs.archive.files import key_note, lock_files, orders
+from scoutfs.archive.files.bandwidth import parse_schedule
 from scoutfs.archive.files.clock import HostClock
-from scoutfs.archive.files.lock_files import FOLDER, PACKS, RECORDS, ROOT_INO, SERVICE
+from scoutfs.archive.files.lock_files import FOLDER, PACKS, RECORDS, ROOT_INO, SERVICE, SPACE
 from scoutfs.archive.files.marks import PREFIX
+from scoutfs.archive.files.orders import ArchiveOrder
 from scoutfs.archive.files.policy import XATTR, Policy
 from scoutfs.archive.files.quotas import QuotaLimits, current_limits
+from scoutfs.archive.files.throttle import Throttle
 from scoutfs.archive.targets.cipher import ArchiveKey
 from scoutfs.archive.targets.encrypted import KEY_IS_LOST, EncryptedTarget, marker_of
 from scoutfs.archive.targets.targets import DirectoryTarget, Target, TargetError, UploadLog, no_upload_log
@@ -76,6 +79,7 @@ class ArchivedVolume(MountedVolume):
         self._opening = threading.Lock()
         self._limits = QuotaLimits()
         self.stored_policy: Policy | None = None
+        self.throttle = Throttle(self)
         self.refresh()
 
     def sync(self) -> None:
@@ -87,8 +91,25 @@ class ArchivedVolume(MountedVolume):
         self.commit()
 
     def refresh(self) -> None:
-        """Bring the view of committed inodes up to date, and reload the policy."""
-        self.stored_policy = read_policy(self, self.fsid)
+        """Bring the view of committed inodes up to date, and reload the policy and the orders."""
+        xattrs = root_xattrs(self)
+        self.is_paused = order_in(xattrs, orders.PAUSED, self.fsid) is not None
+        self.is_leaving = order_in(xattrs, orders.LEAVING, self.fsid) is not None
+        self.stored_policy = policy_in(xattrs, self.fsid)
+
+    def give_order(self, name: bytes) -> None:
+        """Store and commit the order `PAUSED` or `LEAVING`.  Other processes follow it after their next `refresh`."""
+        given = order_in(root_xattrs(self), name, self.fsid)
+        order = given or ArchiveOrder(self.fsid, self.policy.archive, int(self.clock.now()))
+        self._set_on_root(name, order.build())
+
+    def end_order(self, name: bytes) -> None:
+        """Undo `give_order`."""
+        self._set_on_root(name, None)
+
+    def bandwidth(self) -> int | None:
+        """Return the cluster's present limit in bytes per second: 0 in a pause, and None if there is none."""
+        return 0 if self.is_paused else parse_schedule(self.policy.bandwidth).at(self.clock.now())
 
     @property
     def policy(self) -> Policy:
@@ -105,7 +126,10 @@ class ArchivedVolume(MountedVolume):
 
     def set_policy(self, policy: Policy) -> None:
         """Store and commit a policy, stamped with this volume's fsid.  The caller holds `RECORDS`."""
-        self.set_hidden(ROOT_INO, {XATTR: policy._replace(fsid=self.fsid).build()})
+        self._set_on_root(XATTR, policy._replace(fsid=self.fsid).build())
+
+    def _set_on_root(self, name: bytes, value: bytes | None) -> None:
+        self.set_hidden(ROOT_INO, {name: value})
         self.sync()
         self.refresh()
 
@@ -135,37 +159,47 @@ class ArchivedVolume(MountedVolume):
         self.sync()
 
     @contextmanager
-    def locked(self, name: str) -> Iterator[None]:
-        """Hold one of `LOCKS` exclusively across all threads and hosts.  Taking it also refreshes the volume."""
+    def locked(self, name: str, kind: int = fcntl.LOCK_EX) -> Iterator[None]:
+        """Hold one of `LOCKS` across all threads and hosts.  Taking it also refreshes the volume."""
         with self.lock_file(name) as file:
             try:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                fcntl.flock(file, kind | fcntl.LOCK_NB)
             except BlockingIOError:
                 self._on_wait()
-                fcntl.flock(file, fcntl.LOCK_EX)
+                fcntl.flock(file, kind)
             self.refresh()
             yield
 
     @contextmanager
     def uploading(self, pack: str) -> Iterator[None]:
         """Mark a pack as being uploaded, so that no collector treats it as unreferenced.  This never blocks."""
-        with self.lock_file(PACKS) as file:
-            range_lock(file, fcntl.F_OFD_SETLK, fcntl.F_RDLCK, upload_number(pack), 1)
+        with self.holding_byte(PACKS, upload_number(pack)):
             self.refresh()
             yield
 
     def uploads(self) -> set[int]:
         """Return the `upload_number` of each upload in progress.  One that starts or ends meanwhile may be missed."""
+        return self.held_bytes(PACKS)
+
+    @contextmanager
+    def holding_byte(self, name: str, offset: int) -> Iterator[None]:
+        """Hold a shared lock on one byte of one of `LOCKS`.  This never blocks."""
+        with self.lock_file(name) as file:
+            range_lock(file, fcntl.F_OFD_SETLK, fcntl.F_RDLCK, offset, 1)
+            yield
+
+    def held_bytes(self, name: str) -> set[int]:
+        """Return the offsets below 2^62 for which any process is `holding_byte`."""
         found = set[int]()
         unsearched = [range(_UPLOAD_NUMBERS)]
-        with self.lock_file(PACKS) as file:
+        with self.lock_file(name) as file:
             while unsearched:
                 part = unsearched.pop()
                 kind, start = range_lock(file, fcntl.F_OFD_GETLK, fcntl.F_WRLCK, part.start, len(part))
                 if kind == fcntl.F_UNLCK:
                     continue
                 if start not in part:
-                    text = f"another program has locked {self.name}/{FOLDER}/{PACKS}: see scoutfs locks DIR"
+                    text = f"another program has locked {self.name}/{FOLDER}/{name}: see scoutfs locks DIR"
                     raise ScoutfsError(text, errno.EBUSY)
                 found.add(start)
                 unsearched += filter(None, [range(part.start, start), range(start + 1, part.stop)])
@@ -206,8 +240,19 @@ class ArchivedVolume(MountedVolume):
     @contextmanager
     def offering(self) -> Iterator[None]:
         """Tell other hosts that this one can reach the target, and so run the background jobs.  This never blocks."""
-        with self.lock_file(SERVICE) as file:
-            range_lock(file, fcntl.F_OFD_SETLK, fcntl.F_RDLCK, 0, 1)
+        with self.holding_byte(SERVICE, 0):
+            yield
+
+    @contextmanager
+    def creating_offline_files(self) -> Iterator[None]:
+        """Keep the archive from being detached.  Raises ScoutfsError if that has just happened."""
+        with self.locked(SPACE, fcntl.LOCK_SH) if self.has_cluster_locks else nullcontext():
+            if self.stored_policy is None:
+                raise no_archive(self.name)
+            if self.is_leaving and not self.has_cluster_locks:
+                raise ScoutfsError(
+                    f"{self.name} is leaving its archive, and has local_lock: use another host", errno.ENOLCK
+                )
             yield
 
     def has_offer(self) -> bool:
@@ -284,11 +329,28 @@ def is_led_by_module(root: str | Path) -> bool:
 
 def read_policy(volume: MountedVolume, fsid: str) -> Policy | None:
     """Return the committed policy, or None if there is none or it was copied from another volume."""
+    return policy_in(root_xattrs(volume), fsid)
+
+
+def root_xattrs(volume: MountedVolume) -> dict[bytes, bytes]:
+    """Return the committed xattrs of the root directory, which has the policy and the orders."""
     volume.changes(1 << 63)  # an empty query, which brings the committed view up to date
     root = volume.describe(ROOT_INO, committed=True)
-    if root is None or XATTR not in root.xattrs:
+    return root.xattrs if root else {}
+
+
+def order_in(xattrs: dict[bytes, bytes], name: bytes, fsid: str) -> ArchiveOrder | None:
+    """Return an order from `root_xattrs`, or None unless there is one for the present archive."""
+    order = ArchiveOrder.find(xattrs, name, fsid)
+    policy = order and policy_in(xattrs, fsid)
+    return order if order and policy and order.archive == policy.archive else None
+
+
+def policy_in(xattrs: dict[bytes, bytes], fsid: str) -> Policy | None:
+    """Return the result of `read_policy` from `root_xattrs`."""
+    if XATTR not in xattrs:
         return None
-    policy = Policy.parse(root.xattrs[XATTR])
+    policy = Policy.parse(xattrs[XATTR])
     return policy if policy.belongs_to(fsid) else None
 
 

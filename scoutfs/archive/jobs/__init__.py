@@ -11,6 +11,8 @@ The modules:
     lanes                      separate queues for large files
     collector, expiry          deletion of unreferenced packs, and the decisions behind it
     audit                      the check that the archive can restore the volume
+    holdings                   the bytes that the target holds
+    leaving                    the recall of all files, and the detachment of the archive
     relocation                 the search for another copy of a file whose own is bad
     reconcile                  comparison of a repaired volume with its catalog
     probe                      whether this host can reach the target

@@ -24,7 +24,7 @@ from scoutfs.archive.files.lock_files import PACKS, RECORDS
 from scoutfs.archive.files.policy import Policy
 from scoutfs.archive.files.scanner import Ancestry
 from scoutfs.archive.files.volume import ArchivedVolume, upload_number
-from scoutfs.archive.jobs import audit, copier, expiry
+from scoutfs.archive.jobs import audit, copier, expiry, holdings
 from scoutfs.archive.jobs.audit import CatalogSurvey, CopyChecks, ScrubProgress
 from scoutfs.archive.jobs.expiry import CollectionPlan, FullRound, RoundLog
 from scoutfs.archive.jobs.reconcile import reconcile
@@ -76,6 +76,7 @@ def collect(volume: ArchivedVolume, *, dry_run: bool = False, is_scheduled: bool
         reconcile(volume)
         this_round = _Round(volume)
         collected = this_round.run(is_scheduled)
+        holdings.measure(volume)
     except TargetError:
         raise  # probably temporary; without a note, the service retries soon
     except ScoutfsError as error:

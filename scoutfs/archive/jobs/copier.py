@@ -26,7 +26,9 @@ from scoutfs.archive.files.inode_set import InodeSet
 from scoutfs.archive.files.lock_files import RECORDS
 from scoutfs.archive.files.marks import ArchiveState
 from scoutfs.archive.files.scanner import FileMarker, skipping_damage
+from scoutfs.archive.files.throttle import Pace, paced
 from scoutfs.archive.files.volume import GONE, ArchivedVolume
+from scoutfs.archive.jobs import holdings
 from scoutfs.archive.targets import packs, retries
 from scoutfs.archive.targets.packs import BLOCK_SIZE, LINE_SIZE, PIECE_SIZE, CopyRecord
 from scoutfs.archive.targets.targets import LostUpload, ObjectExists, Target, TargetError
@@ -61,19 +63,22 @@ def copy(
     purpose: CopyPurpose = CopyPurpose.MISSING,
     claim: Callable[[int], bool] = lambda ino: True,
     tenure_age: float = 0.0,
+    pace: Pace | None = None,
 ) -> Iterator[list[Outcome]]:
     """Copy the files that need a copy, and yield a list of outcomes after each pack.  Raises TargetError.
 
     claim: called just before each file is read; returns False to leave it out
     tenure_age: see `catalog.recent_tenure`
+    pace: by default the volume's throttle
     """
+    take = pace or volume.throttle.take
 
     def write_pack(inos: list[int]) -> list[Outcome]:
         tenure, target = catalog.recent_tenure(volume, tenure_age)
         with SpooledTemporaryFile(PIECE_SIZE) as lists:
-            pack = _Pack(volume, lists, progress, purpose)
+            pack = _Pack(volume, lists, progress, purpose, take)
             with volume.uploading(pack.name), suppress(_Abandoned), closing(pack.stream(inos, claim)) as stream:
-                _upload(target, pack.name, stream)
+                pack.stored_size = _upload(target, pack.name, paced(stream, take))
                 if purpose is CopyPurpose.REPACK:
                     pack.read_back()
                 target.persist(partial(pack.record, tenure), retries.UPLOAD_PATIENCE)
@@ -99,15 +104,20 @@ class _Abandoned(Exception):
 class _Pack:
     """A pack being written.  `lists` is a temporary file that collects the checksum lists for its last tar member."""
 
-    def __init__(self, volume: ArchivedVolume, lists: IO[bytes], progress: Progress, purpose: CopyPurpose) -> None:
+    def __init__(
+        self, volume: ArchivedVolume, lists: IO[bytes], progress: Progress, purpose: CopyPurpose, pace: Pace
+    ) -> None:
         self.name = secrets.token_hex(16)
+        self.stored_size = 0
+        """Bytes that it takes on the target, until they have been added to the `holdings`."""
+        self._pace = pace
         self.outcomes: dict[int, ScoutfsError | None] = {}
         self._volume = volume
         self._lists = lists
         self._progress = progress
         self._purpose = purpose
         self._marker = FileMarker(volume)
-        self._old_packs = PackReader(volume)
+        self._old_packs = PackReader(volume, pace=pace)
         self._records: dict[int, CopyRecord] = {}
         """Records of the files written so far.  Until the pack ends, their `list_offset` is relative to `lists`."""
         self._size = 0
@@ -151,7 +161,7 @@ class _Pack:
 
     def read_back(self) -> None:
         """Verify the new copies, and drop the bad ones.  The copies that they replace may be the only other ones."""
-        reader = PackReader(self._volume)
+        reader = PackReader(self._volume, pace=self._pace)
         for ino, record in list(self._records.items()):
             try:
                 with reader.open(record) as contents:
@@ -173,6 +183,9 @@ class _Pack:
             self._directories = InodeSet()
         with volume.locked(RECORDS):
             catalog.check_tenure(volume, tenure)
+            if self.stored_size:
+                holdings.add_pack(volume, self.stored_size, sum(it.stored for it in self._records.values()))
+                self.stored_size = 0
             accepted: list[tuple[Description, CopyRecord]] = []
             catalog.append(volume, self._rows(accepted.append))
             for file, record in accepted:
@@ -314,13 +327,17 @@ class _Pack:
         yield packs.padding(size) + packs.END
 
 
-def _upload(target: Target, pack: str, stream: Iterator[bytes]) -> None:
-    """Upload a pack, split into objects of `OBJECT_SIZE`.  The target verifies each write.  Raises TargetError."""
+def _upload(target: Target, pack: str, stream: Iterator[bytes]) -> int:
+    """Upload a pack in objects of `OBJECT_SIZE`, and return the bytes that they take.  Raises TargetError.
+
+    The target verifies each write.
+    """
+    stored = 0
     chunks = filter(None, stream)
     chunk = next(chunks, b"")
 
     def one_object() -> Iterator[bytes]:
-        nonlocal chunk
+        nonlocal chunk, stored
         room = packs.OBJECT_SIZE
         while chunk and room:
             data = chunk[:room]
@@ -329,9 +346,11 @@ def _upload(target: Target, pack: str, stream: Iterator[bytes]) -> None:
             if not chunk:
                 chunk = next(chunks, b"")
             room -= len(data)
+        stored += target.stored_size(packs.OBJECT_SIZE - room)
 
     for number in count():
         if not chunk:
-            return
+            break
         with suppress(ObjectExists):  # a retried request finds the object from its first attempt
             target.put(packs.object_name(pack, number), one_object(), retries.UPLOAD_PATIENCE)
+    return stored

@@ -20,8 +20,7 @@ REPACK_GAIN = 16 << 20
 """Number of bytes that repacking must free to be worthwhile."""
 ROUNDS_MAX = 64
 """Maximum number of rounds in the log.  Dropping a round is safe, because it only delays deletions."""
-
-_MEMBER_OVERHEAD = 1024
+MEMBER_OVERHEAD = 1024
 """Approximate number of bytes that a file occupies in a pack in addition to its data."""
 
 
@@ -132,7 +131,7 @@ class PackReferences:
         """Add a reference from a catalog row.  `is_live` means that it is the current copy of an existing file."""
         self.packs.add(record.pack)
         if is_live:
-            self.live[record.pack] += record.stored + _MEMBER_OVERHEAD
+            self.live[record.pack] += record.stored + MEMBER_OVERHEAD
 
 
 class CollectionPlan(NamedTuple):

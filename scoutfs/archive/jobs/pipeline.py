@@ -13,6 +13,7 @@ from scoutfs.archive.files.contents import BadCopy, FileChanged
 from scoutfs.archive.files.decisions import CopyPurpose
 from scoutfs.archive.files.recency import Candidate
 from scoutfs.archive.files.scanner import readable_files
+from scoutfs.archive.files.throttle import Pace
 from scoutfs.archive.files.volume import ArchivedVolume
 from scoutfs.archive.jobs import copier, releaser
 from scoutfs.archive.jobs.copier import Outcome, Progress, no_progress
@@ -45,19 +46,21 @@ def copy_and_release(
     spared: Spared = none_spared,
     uncopied: Collection[int] = (),
     tenure_age: float = 0.0,
+    pace: Pace | None = None,
 ) -> list[Outcome]:
     """Release files, first making a new copy of any file whose copy is missing, bad or currently unreadable.
 
     uncopied: files that are known to lack a copy, which saves an attempt
     tenure_age: see `catalog.recent_tenure`
+    pace: by default the volume's throttle
     """
-    release = partial(releaser.release, volume, progress=progress, spared=spared, tenure_age=tenure_age)
+    release = partial(releaser.release, volume, progress=progress, spared=spared, tenure_age=tenure_age, pace=pace)
     outcomes: dict[int, ScoutfsError | None] = {ino: FileChanged() for ino in inos if ino in uncopied}
     outcomes.update(release(ino for ino in inos if ino not in uncopied))
     missing = [ino for ino, error in outcomes.items() if isinstance(error, BadCopy | FileChanged)]
     unreadable = [ino for ino, error in outcomes.items() if isinstance(error, UnreadableObject)]
     for again, purpose in (missing, CopyPurpose.MISSING), (unreadable, CopyPurpose.SPARE):
-        for copied in copier.copy(volume, again, purpose=purpose, tenure_age=tenure_age):
+        for copied in copier.copy(volume, again, purpose=purpose, tenure_age=tenure_age, pace=pace):
             outcomes.update(copied)
             outcomes.update(release(ino for ino, error in copied if not error))
     return list(outcomes.items())
@@ -89,12 +92,14 @@ class ReleasePipeline:
     changed: notified whenever a batch has ended
     failures: how often each file has come out of a batch without being released
     refusal: why the target takes no new copies; empty if it does
+    has_waiting_recall: a recall is waiting for free space, so the work that frees it is exempt from the throttle
     """
 
     def __init__(self, volume: ArchivedVolume, start: Start) -> None:
         self.changed = threading.Condition()
         self.failures = Counter[int]()
         self.refusal = ""
+        self.has_waiting_recall = False
         self._volume = volume
         self._start = start
         self._batches: list[_Batch] = []
@@ -119,6 +124,13 @@ class ReleasePipeline:
         with self.changed:
             is_working = self._has_full_batch() or self._volume.clock.uptime() - self._marked_at < IDLE_AFTER
         return self._measured_rate() if is_working and self._error is None else 0
+
+    def forget_rate(self) -> None:
+        """Measure anew, because the bandwidth has changed.  The rate of a pause would hold writers back after it."""
+        with self.changed:
+            self._history = deque([(0.0, 0)])
+            if self._has_full_batch():
+                self._marked_at = self._volume.clock.uptime()
 
     def batch_size(self, total: int) -> int:
         """Return the bytes that a batch should have on a volume of `total` bytes."""
@@ -169,8 +181,12 @@ class ReleasePipeline:
                 own.clear()
                 self.changed.notify_all()
 
+        def is_awaited() -> bool:
+            return self.has_waiting_recall and not self.pending(is_soon=True)
+
         try:
-            for _ in copier.copy(self._volume, inos, claim=claim):
+            pace = partial(self._volume.throttle.take, is_exempt=is_awaited)
+            for _ in copier.copy(self._volume, inos, claim=claim, pace=pace):
                 end_claims()
         finally:
             end_claims()
@@ -187,7 +203,10 @@ class ReleasePipeline:
             if batch.is_full and not self._has_full_batch():
                 self._marked_at = self._volume.clock.uptime()
             self._batches.append(batch)
-        self._start(partial(self._run, batch, none_spared if even_if_used else partial(self._used_since, files)))
+        # The recall of such a file may be held until this batch has ended.
+        holds_recall = even_if_used and any(it.inode.offline_blocks for it in files.values())
+        pace = partial(self._volume.throttle.take, is_exempt=lambda: holds_recall or self.has_waiting_recall)
+        self._start(partial(self._run, batch, none_spared if even_if_used else partial(self._used_since, files), pace))
         return batch.size
 
     def check(self) -> None:
@@ -196,7 +215,7 @@ class ReleasePipeline:
         if error is not None:
             raise error
 
-    def _run(self, batch: _Batch, spared: Spared) -> None:
+    def _run(self, batch: _Batch, spared: Spared, pace: Pace) -> None:
         def count(size: int) -> None:
             batch.freed += size
 
@@ -206,7 +225,7 @@ class ReleasePipeline:
             inos = sorted(batch.files.keys() - spared(list(batch.files)))
             files = readable_files(volume, inos)
             uncopied = {file.inode.ino for file in files if not marks.current_record(file, volume.policy)}
-            outcomes = dict(copy_and_release(volume, inos, count, spared, uncopied, TENURE_AGE))
+            outcomes = dict(copy_and_release(volume, inos, count, spared, uncopied, TENURE_AGE, pace))
             failed = [ino for ino in batch.files if outcomes.get(ino, True) or not batch.freed]
         except (ScoutfsError, OSError) as error:
             if isinstance(error, TargetError) and error.refuses_writes:

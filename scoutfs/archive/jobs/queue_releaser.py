@@ -24,9 +24,10 @@ from scoutfs.archive.files.volume import ArchivedVolume
 from scoutfs.archive.jobs.holds import Holds
 from scoutfs.archive.jobs.pipeline import BATCH_MIN, ReleasePipeline, Start
 from scoutfs.archive.jobs.space import VAIN_SHARE, ReleaseChooser
-from scoutfs.archive.jobs.status import WAITING
+from scoutfs.archive.jobs.status import WAITING, throttled_text
 from scoutfs.archive.targets.packs import BLOCK_SIZE
 from scoutfs.archive.targets.targets import TargetError
+from scoutfs.host.amounts import BadValue
 
 INTERVAL, BLOCKED_INTERVAL = 0.5, 0.1
 """Seconds between two plans, usually and while programs are waiting."""
@@ -101,12 +102,17 @@ class QueueReleaser:
         self._is_in_vain = False
         """True if the volume is above the watermark, and no file can be released."""
         self._is_stopped = False
+        self._bandwidth: int | None = None
+        self._throttled_at = float("-inf")
+        """When a program was last waiting for space while the throttle held up a batch."""
 
     def problems(self) -> dict[str, str]:
         """Return what the status should show, by the name of the job."""
         errors = {"copying": self.pipeline.refusal, "releasing": self._error}
         found = {name: text[:400] for name, text in errors.items() if text}
-        if self._report.longest_ms > 1000 * LONG_WAIT:
+        if self._bandwidth is not None and time.monotonic() - self._throttled_at < LONG_WAIT:
+            found[WAITING] = throttled_text(self._bandwidth)
+        elif self._report.longest_ms > 1000 * LONG_WAIT:
             found[WAITING] = f"programs have been waiting for free space for over {LONG_WAIT:.0f} s"
         return found
 
@@ -122,6 +128,7 @@ class QueueReleaser:
                 self._total = self._volume.data_space()[1]
                 counted_at = time.monotonic()
             self._exchange()
+            self._watch_throttle()
             with self.pipeline.changed:
                 self.pipeline.changed.notify_all()
             if self._report.blocked:
@@ -170,6 +177,18 @@ class QueueReleaser:
         report = self._report
         return report.blocked if report.is_releaser else ()
 
+    def _watch_throttle(self) -> None:
+        volume = self._volume
+        with suppress(BadValue):  # the copies report an unknown time zone, and recalls must go on
+            bandwidth = volume.bandwidth()
+            if bandwidth != self._bandwidth:
+                self._bandwidth = bandwidth
+                self._throttled_at = float("-inf")
+                self.pipeline.forget_rate()
+        is_held = volume.clock.uptime() - volume.throttle.held_at < 2 * INTERVAL
+        if is_held and self._report.longest_ms and (self.pipeline.is_busy or self.pipeline.is_copying()):
+            self._throttled_at = time.monotonic()
+
     def _step(self) -> bool:
         """Do what is due.  Return True if the volume is above the watermark, and no file can be released."""
         self._advance_holds()
@@ -179,6 +198,8 @@ class QueueReleaser:
             self._serve(self._report)
         if not self.is_leading or self._report.free * BLOCK_SIZE >= self._watermark():
             return False
+        if self._volume.is_leaving:
+            return True
         return not self._releases.enforce_watermarks() and not self.pipeline.is_busy
 
     def _serve(self, report: SpaceReport) -> None:
@@ -191,9 +212,13 @@ class QueueReleaser:
         inos = {request.ino for request in report.blocked}
         missing = report.missing * BLOCK_SIZE
         kept = inos.union(self._holds.held)
-        if releases.make_room(missing, kept):
+        is_leaving = self._volume.is_leaving
+        if not is_leaving and releases.make_room(missing, kept):
             return
         if report.stalled_ms < 1000 * LAST_RESORT_AFTER and now - self._refused_at > LAST_RESORT_AFTER:
+            return
+        if is_leaving:
+            self._refuse(self._largest(report.blocked))
             return
         Scanner(self._volume).run()  # the newest files may not be in the work queues yet
         if releases.make_room(missing, kept, is_thorough=True) or releases.release_open(missing, kept):
@@ -274,6 +299,7 @@ class QueueReleaser:
             )
             self._has_queue = report is not None
             self._report = report or self._local_report()
+            self.pipeline.has_waiting_recall = any(it.is_recall for it in self._blocked)
 
     def _local_report(self) -> SpaceReport:
         """Return a report on this mount alone, for a node or a leader of version 0.4.0.  Its writers poll."""

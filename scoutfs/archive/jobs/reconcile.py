@@ -21,6 +21,7 @@ from scoutfs.archive.files.lock_files import PACKS, RECORDS, ROOT_INO
 from scoutfs.archive.files.marks import WorkQueue
 from scoutfs.archive.files.policy import Policy
 from scoutfs.archive.files.scanner import FileMarker, Scanner
+from scoutfs.archive.files.throttle import no_pace
 from scoutfs.archive.files.volume import ArchivedVolume
 from scoutfs.archive.jobs import releaser
 from scoutfs.archive.targets.packs import CopyRecord
@@ -94,7 +95,7 @@ def reconcile(volume: ArchivedVolume) -> None:
         volume.set_note("scan")
         Scanner(volume).run()  # the repair may have lost marks, or changed the states of files
         conflicts = (ino for _, ino in volume.indexed(WorkQueue.CONFLICT))
-        for _ in releaser.verify(volume, conflicts):
+        for _ in releaser.verify(volume, conflicts, pace=no_pace):  # all other work waits for this
             pass
         with volume.locked(RECORDS):
             if hold:

@@ -18,7 +18,9 @@ from scoutfs.archive.files.contents import NO_COPY, BadCopy, FileChanged, PackRe
 from scoutfs.archive.files.decisions import CopyPurpose, ReleaseStep
 from scoutfs.archive.files.lock_files import RECORDS
 from scoutfs.archive.files.marks import PIN, ArchiveState
+from scoutfs.archive.files.orders import NO_RELEASE
 from scoutfs.archive.files.scanner import FileMarker, readable_files
+from scoutfs.archive.files.throttle import Pace, no_pace
 from scoutfs.archive.files.volume import ArchivedVolume
 from scoutfs.archive.jobs import copier
 from scoutfs.archive.jobs.copier import Outcome, Progress, no_progress
@@ -50,14 +52,16 @@ def release(
     tenure_age: float = 0.0,
     *,
     gives_back: bool = False,
+    pace: Pace | None = None,
 ) -> Iterator[Outcome]:
     """Release the files that match their copies.  A file with a bad copy is queued for copying.  Raises TargetError.
 
     spared: called between the comparison and the release
     tenure_age: see `catalog.recent_tenure`
     gives_back: release a file that is partly offline even if it is pinned or skipped
+    pace: by default the volume's throttle
     """
-    reader = PackReader(volume)
+    reader = PackReader(volume, pace=pace or volume.throttle.take)
     for batch in catalog.batches(inos, SORTED_MAX):
         tenure, _ = catalog.recent_tenure(volume, tenure_age)
         rest = in_pack_order(volume, batch)[::-1]
@@ -85,19 +89,25 @@ def release(
 def give_back(volume: ArchivedVolume, ino: int) -> None:
     """Release the recalled part of a file that does not fit, if that is possible.  Raises TargetError."""
     try:
-        list(release(volume, [ino], gives_back=True))
+        list(release(volume, [ino], gives_back=True, pace=no_pace))
     except TargetError as error:
         if not error.refuses_writes:  # a volume that does not own its archive releases nothing
             raise
 
 
-def verify(volume: ArchivedVolume, inos: Iterable[int], progress: Progress = no_progress) -> Iterator[Outcome]:
-    """Read the copies of files, and compare them with the online data.  Raises TargetError."""
-    reader = PackReader(volume)
+def verify(
+    volume: ArchivedVolume, inos: Iterable[int], progress: Progress = no_progress, pace: Pace | None = None
+) -> Iterator[Outcome]:
+    """Read the copies of files, and compare them with the online data.  Raises TargetError.
+
+    pace: by default the volume's throttle
+    """
+    pace = pace or volume.throttle.take
+    reader = PackReader(volume, pace=pace)
     for batch in catalog.batches(inos, SORTED_MAX):
         marker = FileMarker(volume)
         for ino in in_pack_order(volume, batch):
-            yield outcome_of(ino, partial(_verify, volume, marker, reader, ino, progress))
+            yield outcome_of(ino, partial(_verify, volume, marker, reader, ino, progress, pace))
 
 
 def outcome_of(ino: int, work: Callable[[], object]) -> Outcome:
@@ -182,6 +192,8 @@ def _record_for_release(
     volume: ArchivedVolume, marker: FileMarker, file: Description, gives_back: bool
 ) -> CopyRecord | None:
     """Return a file's copy record, or None if it has nothing to release.  Raises ScoutfsError if it is not eligible."""
+    if volume.is_leaving:
+        raise ScoutfsError(f"it stays online, because {NO_RELEASE}", errno.EBUSY)
     rule = b"" if gives_back and file.inode.offline_blocks else marker.rule(file)
     step = decisions.release_step(file, volume.policy, rule)
     if step is ReleaseStep.COMPARE:
@@ -198,7 +210,9 @@ def _record_for_release(
     return None
 
 
-def _verify(volume: ArchivedVolume, marker: FileMarker, reader: PackReader, ino: int, progress: Progress) -> None:
+def _verify(
+    volume: ArchivedVolume, marker: FileMarker, reader: PackReader, ino: int, progress: Progress, pace: Pace
+) -> None:
     file = volume.describe(ino, lasting=True)
     if file is None:
         return
@@ -220,4 +234,4 @@ def _verify(volume: ArchivedVolume, marker: FileMarker, reader: PackReader, ino:
                 marker.mark(now, {marks.FAILURE: None, marks.CONFLICT: None})
     if not has_good_list:
         with suppress(TargetError):  # the copy is usable as it is
-            list(copier.copy(volume, [ino], purpose=CopyPurpose.REPACK))
+            list(copier.copy(volume, [ino], purpose=CopyPurpose.REPACK, pace=pace))

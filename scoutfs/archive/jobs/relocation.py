@@ -24,6 +24,7 @@ from scoutfs.archive.files.contents import BadCopy, PackReader
 from scoutfs.archive.files.inode_set import InodeSet
 from scoutfs.archive.files.lock_files import RECORDS
 from scoutfs.archive.files.scanner import FileMarker, readable_files
+from scoutfs.archive.files.throttle import Pace, no_pace
 from scoutfs.archive.files.volume import ArchivedVolume
 from scoutfs.archive.targets.packs import CopyRecord
 from scoutfs.archive.targets.targets import ColdObject, TargetError, UnreadableObject
@@ -61,10 +62,12 @@ class PlaceSearch:
     unreadable: the error of a catalog object that could not be searched, if there was one
     """
 
-    def __init__(self, volume: ArchivedVolume, database: sqlite3.Connection, stored: Mapping[str, int]) -> None:
+    def __init__(
+        self, volume: ArchivedVolume, database: sqlite3.Connection, stored: Mapping[str, int], pace: Pace = no_pace
+    ) -> None:
         self.unreadable: UnreadableObject | None = None
         self._target = volume.target
-        self._reader = PackReader(volume)
+        self._reader = PackReader(volume, pace=pace)
         self._execute = database.execute
         self._stored = stored
         self._condition = lru_cache(_CONDITIONS_KEPT)(self._verify)
@@ -186,7 +189,7 @@ def relocate(volume: ArchivedVolume, inos: InodeSet, stored: Mapping[str, int]) 
     if not any(inos):
         return moved, doubt
     with scratch_database() as database:
-        search = PlaceSearch(volume, database, stored)
+        search = PlaceSearch(volume, database, stored, volume.throttle.take)
         search.load(_wanted(volume, inos), catalog.objects(volume.target))
         for found in catalog.batches(filter(None, map(search.find, _wanted(volume, inos))), _RECORDS_PER_COMMIT):
             intact = {place.ino: place.record for place in found if place.condition is CopyCondition.INTACT}

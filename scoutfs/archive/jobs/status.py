@@ -13,7 +13,8 @@ from typing import Any, NamedTuple
 
 from scoutfs.api import Description, MountedVolume
 from scoutfs.archive.catalog.catalog import READS_ONLY
-from scoutfs.archive.files import key_note, lock_files, marks, quotas
+from scoutfs.archive.files import key_note, lock_files, marks, orders, quotas
+from scoutfs.archive.files.bandwidth import parse_schedule
 from scoutfs.archive.files.clock import HostClock
 from scoutfs.archive.files.comparison import RESOLVE
 from scoutfs.archive.files.contents import NO_COPY
@@ -25,16 +26,21 @@ from scoutfs.archive.files.volume import (
     MODULE_LEADS,
     has_cluster_locks,
     is_led_by_module,
+    order_in,
+    policy_in,
     read_fsid,
     read_note,
     read_notes,
-    read_policy,
+    root_xattrs,
 )
-from scoutfs.archive.jobs import heartbeat, recall_meter
+from scoutfs.archive.jobs import heartbeat, holdings, recall_meter
 from scoutfs.archive.jobs.heartbeat import Beat
+from scoutfs.archive.jobs.holdings import Holdings
 from scoutfs.archive.targets.encrypted import KEY_IS_LOST
+from scoutfs.host.amounts import BadValue
 from scoutfs.host.paths import run_directory
 from scoutfs.host.quoting import printable
+from scoutfs.host.sizes import size_text
 
 LOCAL_SILENT_AFTER = 10.0
 """Seconds without a status update after which this host's service is considered stopped."""
@@ -75,6 +81,10 @@ class ArchiveStatus(NamedTuple):
     heartbeat_delay_secs: how late this host may learn of a heartbeat, because it cannot see the file locks of others
     has_key: True if the volume has the key of its archive; None unless that is encrypted
     key_tried_age: time since a recovery key has last decrypted the archive
+    bandwidth_limit: bytes per second that the schedule allows now; None if there is no limit
+    paused_age: time since the archive was paused
+    is_leaving: True if the volume is leaving the archive, and so releases nothing
+    stored_bytes: what the target holds, as `Holdings.parts` returns it; None until it has been listed once
     """
 
     policy: Policy | None
@@ -101,6 +111,10 @@ class ArchiveStatus(NamedTuple):
     heartbeat_delay_secs: float = 0
     has_key: bool | None = None
     key_tried_age: float | None = None
+    bandwidth_limit: int | None = None
+    paused_age: float | None = None
+    is_leaving: bool = False
+    stored_bytes: dict[str, int] | None = None
 
     @property
     def idle_reason(self) -> str:
@@ -145,7 +159,14 @@ class ArchiveStatus(NamedTuple):
         yield from {f"programs are waiting for {waiter['for']}" for waiter in self.waiters if waiter["is_fault"]}
         if self.is_late:
             age = age_text(self.oldest_age)
-            yield f"{self.oldest_path} has had no copy for {age}: if it is never idle, use scoutfs archive skip PATH"
+            remedy = "if it is never idle, use scoutfs archive skip PATH"
+            if self.paused_age is not None:
+                remedy = f"the archive is paused; run {orders.RESUME}"
+            elif self.bandwidth_limit:
+                remedy += "; if many files are waiting, raise the setting bandwidth"
+            yield f"{self.oldest_path} has had no copy for {age}: {remedy}"
+        if self.is_leaving:
+            yield f"no file is released, because {orders.NO_RELEASE}"
         if self.worker and (self.count_age or 0) > COUNT_LATE + self.heartbeat_delay_secs:
             yield f"changes of the last {age_text(self.count_age)} have not been scanned, so these figures are old"
         if (self.catalog_age or 0) > LATE:
@@ -179,7 +200,8 @@ def read_status(root: str, *others: str) -> ArchiveStatus | None:
     """
     with MountedVolume(root, forces_commits=False) as volume:
         fsid = read_fsid(root)
-        policy = read_policy(volume, fsid)
+        xattrs = root_xattrs(volume)
+        policy = policy_in(xattrs, fsid)
         if policy is None and not quotas.own_rules(volume):
             return None
         numbers = lock_files.find(volume, Path(root), fsid)
@@ -222,6 +244,14 @@ def read_status(root: str, *others: str) -> ArchiveStatus | None:
         waiters = [waiter for it in local for waiter in it.get("waiters", ())]
         recalled = recall_meter.last_hour(read_notes(records, fsid, recall_meter.NOTES).values(), now)
         key = read_note(records, fsid, key_note.NOTES + policy.archive) if policy else {}
+        paused = order_in(xattrs, orders.PAUSED, fsid)
+        stored = policy and Holdings.of_note(read_note(records, fsid, holdings.NOTE), policy)
+        current = sum(totals[state].total for state in holdings.WITH_COPY if state in totals)
+        limit = None
+        try:
+            limit = parse_schedule(policy.bandwidth).at(now) if policy else None
+        except BadValue as error:
+            errors["reading the setting bandwidth"] = str(error)
         return ArchiveStatus(
             policy=policy,
             files={name: total.count if total else 0 for name, total in by_state.items()},
@@ -247,7 +277,21 @@ def read_status(root: str, *others: str) -> ArchiveStatus | None:
             heartbeat_delay_secs=delay,
             has_key=bool(key_note.key_in(key, policy.archive)) if policy and policy.is_encrypted else None,
             key_tried_age=age(key.get("tried")),
+            bandwidth_limit=limit,
+            paused_age=age(paused.time) if paused else None,
+            is_leaving=order_in(xattrs, orders.LEAVING, fsid) is not None,
+            stored_bytes=stored.parts(current) if stored and stored.is_measured else None,
         )
+
+
+def throttled_text(bandwidth: int) -> str:
+    """Return the problem that writers are waiting because of the result of `ArchivedVolume.bandwidth`."""
+    text = "writers are waiting for free space, because"
+    if not bandwidth:
+        return f"{text} the archive is paused: run {orders.RESUME}"
+    return (
+        f"{text} copies are limited to {size_text(bandwidth)}/s: raise it with scoutfs archive set DIR bandwidth=RATE"
+    )
 
 
 def hold_text(policy: Policy) -> str:

@@ -43,6 +43,9 @@ class EncryptedTarget(Target):
     def list(self, folder: str, after: str = "") -> Iterator[StoredObject]:
         return (each._replace(size=cipher.plain_size(each.size)) for each in self._storage.list(folder, after))
 
+    def stored_size(self, size: int) -> int:
+        return size + (size // PLAIN_SIZE + 1) * (STORED_SIZE - PLAIN_SIZE)
+
     def thaw(self, name: str) -> None:
         self._storage.thaw(name)
 

@@ -138,6 +138,10 @@ class Target(ABC):
     def list(self, folder: str, after: str = "") -> Iterator[StoredObject]:
         """Yield the objects in a folder in name order, starting after the name `after`."""
 
+    def stored_size(self, size: int) -> int:
+        """Return the bytes that an object of this size takes in the bucket or directory."""
+        return size
+
     def abort(self, name: str, upload: str) -> None:
         """Discard an upload from the `UploadLog`, if it still exists; with an empty ID, any upload of this object."""
         return

@@ -9,11 +9,12 @@ from functools import partial
 from scoutfs.archive import administration, service
 from scoutfs.archive.files.policy import Policy
 from scoutfs.archive.files.volume import no_archive
-from scoutfs.archive.jobs import collector
+from scoutfs.archive.jobs import collector, holdings
 from scoutfs.archive.jobs.status import START, hold_text, read_status
 from scoutfs.archive.restore import conflicts
 from scoutfs.errors import UsageError
-from scoutfs.tools.archive import files, keys, restoring
+from scoutfs.host.amounts import parse_number
+from scoutfs.tools.archive import du, files, keys, restoring, steering
 from scoutfs.tools.archive.mounts import Actions, as_root, mount_point, opened
 from scoutfs.tools.host_names import check_url
 from scoutfs.tools.json_output import json_line
@@ -35,6 +36,7 @@ settings, with their defaults:
   release-min-size=64K  leave smaller files online
   keep-deleted=30d      keep the copies of deleted and overwritten files for this long
   scrub=2%              read this much of the archived data in each audit
+  bandwidth=unlimited   bytes per second for copies and audits, such as 20M or '20M, 08:00-18:00 2M, Europe/Berlin'
   endpoint-url=URL      server of an S3 target, if it is not AWS
   target=TARGET         new location of the archive, after you have moved it
 """
@@ -65,6 +67,16 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("-f", "--force", action="store_true", help="accept an incomplete mirror as the new target")
     add_json(parser)
     add_json(actions.add("status", "show the oldest data without a copy, waiters and problems", "/mnt", _status))
+    text = "show the bytes below each directory that are only online, copied and offline"
+    parser = actions.add("du", text, "-d 1 /mnt", du.run, has_mount=False)
+    parser.add_argument(
+        "operands", metavar="PATH", nargs="*", help="a directory on a mount; by default the current one"
+    )
+    text = "print only the directories that are at most so many levels down"
+    parser.add_argument("-d", "--max-depth", metavar="NUMBER", type=parse_number, help=text)
+    add_json(parser)
+    add_json(actions.add("pause", "stop copies, releases and audits on all hosts", "/mnt", steering.pause))
+    add_json(actions.add("resume", "end a pause", "/mnt", steering.resume))
     for name, text in _FOR_FILES:
         more = "Directories are processed recursively."
         example = "--take copy /mnt/films" if name == "resolve" else "/mnt/films"
@@ -107,6 +119,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     either.add_argument("-n", "--dry-run", action="store_true", help="only show what would be deleted")
     either.add_argument("--end-hold", action="store_true", help="treat the files that the volume lacks as deleted")
     add_json(parser)
+    parser = actions.add("leave", "recall all files, and detach the archive", "--dry-run /mnt", steering.leave)
+    either = parser.add_mutually_exclusive_group()
+    either.add_argument("-n", "--dry-run", action="store_true", help="only check that all files fit")
+    either.add_argument("--cancel", action="store_true", help="keep the archive after an unfinished run")
+    add_json(parser)
     parser = actions.add("serve", "run the archive service in the foreground", "", _serve, has_mount=False)
     parser.add_mount("mounts", "DIR", "serve only the given mounts", omitted=Omitted.ALL, is_repeated=True)
     return actions.run(argv)
@@ -148,6 +165,8 @@ def _init(args: argparse.Namespace) -> int:
             keys.check_place(volume, args.target, args.recovery_key)
             save_key = partial(keys.save_key, args.recovery_key)
         administration.init(volume, args.target, settings, force=args.force, save_key=save_key)
+        holdings.measure(volume)
+        volume.sync()
         policy = volume.policy
     if args.json:
         fields = {"archive": policy.archive, "target": policy.target, "recovery_key": args.recovery_key}

@@ -9,6 +9,7 @@ import os
 import stat
 import sys
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from itertools import chain, groupby
 from typing import NamedTuple
 
@@ -20,13 +21,14 @@ from scoutfs.archive.files.lock_files import FOLDER
 from scoutfs.archive.files.marks import ArchiveState
 from scoutfs.archive.files.scanner import Ancestry
 from scoutfs.archive.files.volume import ArchivedVolume, no_archive, read_fsid
-from scoutfs.archive.jobs import audit, copier, pipeline, recall, releaser
+from scoutfs.archive.jobs import audit, copier, holdings, pipeline, recall, releaser
 from scoutfs.archive.jobs.queue_releaser import standing_by
 from scoutfs.archive.jobs.recall_meter import RecallMeter
 from scoutfs.archive.jobs.reconcile import reconcile
 from scoutfs.archive.jobs.status import hold_text
 from scoutfs.archive.restore import conflicts
 from scoutfs.archive.targets.packs import BLOCK_SIZE
+from scoutfs.archive.targets.targets import TargetError
 from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.host.quoting import quoting
 from scoutfs.tools.archive.mounts import mount_point, opened
@@ -159,6 +161,9 @@ def _results(
         for ino, error in _work(args, volume, list(paths), named, progress):
             for path in paths[ino]:
                 yield path, {"error": str(error)} if error else {}
+        if args.action in ("copy", "release"):
+            with suppress(TargetError):  # the service counts it later
+                holdings.add_catalog(volume)
         volume.sync()
 
 
@@ -172,7 +177,7 @@ def _work(
     if args.action == "verify":
         return releaser.verify(volume, inos, progress)
     if args.action == "resolve":
-        with standing_by(volume):
+        with volume.creating_offline_files(), standing_by(volume):
             return list(conflicts.resolve(volume, inos, args.take, named))
     if args.action in ("pin", "skip"):
         administration.update_marks(volume, inos)

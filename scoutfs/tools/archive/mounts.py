@@ -10,7 +10,8 @@ from functools import cache
 from pathlib import Path
 
 from scoutfs.api import MountedVolume
-from scoutfs.archive.files.volume import ArchivedVolume, no_archive, read_fsid, read_policy
+from scoutfs.archive.files.orders import LEAVING, ArchiveOrder
+from scoutfs.archive.files.volume import ArchivedVolume, no_archive, policy_in, read_fsid, root_xattrs
 from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.host.mount_table import mount_of, mount_table
 from scoutfs.tools.parser import CommandParser, Omitted
@@ -94,11 +95,13 @@ def split_at_mount(path: str) -> tuple[str, tuple[bytes, ...]]:
     return mount_point(path), ()
 
 
-def opened(path: str, *, needs_archive: bool = True) -> ArchivedVolume:
+def opened(path: str, *, needs_archive: bool = True, even_if_leaving: bool = False) -> ArchivedVolume:
     """Commit the node's pending changes, and open the volume that contains `path`.
 
     Raises ScoutfsError if the caller is not root, the mount is read-only, or `needs_archive` is set and the volume has
     no archive.  May also raise OSError.
+
+    even_if_leaving: accept a volume whose archive is detached, but not cleaned up yet
     """
 
     def on_wait() -> None:
@@ -110,7 +113,9 @@ def opened(path: str, *, needs_archive: bool = True) -> ArchivedVolume:
     if os.statvfs(root).f_flag & os.ST_RDONLY:
         raise ScoutfsError(f"{root} is mounted read-only: use a host that can write", errno.EROFS)
     with MountedVolume(root) as volume:
-        if needs_archive and read_policy(volume, read_fsid(root)) is None:
+        xattrs, fsid = root_xattrs(volume), read_fsid(root)
+        is_leaving = even_if_leaving and ArchiveOrder.find(xattrs, LEAVING, fsid)
+        if needs_archive and not is_leaving and policy_in(xattrs, fsid) is None:
             raise no_archive(root)
         volume.quota_rules()  # Rejects format version 1, which has neither quotas nor attribute indexes.
         volume.commit()

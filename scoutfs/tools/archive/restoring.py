@@ -66,7 +66,7 @@ def undelete(args: argparse.Namespace) -> int:
     paths = list(files.given_paths(args))
     if not paths:
         return 0
-    with opened(split_at_mount(paths[0])[0]) as volume:
+    with opened(split_at_mount(paths[0])[0]) as volume, volume.creating_offline_files():
         if args.list:
             return _list_versions(args, volume, list(map(names, paths)))
         places = {old: names(args.to) + old[-1:] if args.to else old for old in map(names, paths)}

@@ -155,11 +155,17 @@ def _add_archive(found: Families, archive: ArchiveStatus, labels: dict[str, str]
         ("audit_findings", "Number of problems that the last audit has found.", len(archive.findings)),
         ("verified_age_seconds", "Time within which every copy has been verified.", archive.verified_age),
         ("on_hold", "1 if nothing is deleted until an administrator allows it.", bool(archive.policy.hold)),
+        ("paused", "1 if copies, releases and audits are paused.", archive.paused_age is not None),
+        ("leaving", "1 if nothing is released, because the volume is leaving its archive.", archive.is_leaving),
+        ("bandwidth_limit_bytes", "Present limit per second for copies and audits.", archive.bandwidth_limit),
         ("recaller_up", "1 if the archive service is running on this host.", archive.has_recaller),
         ("waiters", "Number of files that programs are waiting for on this host.", len(archive.waiters)),
         ("recalled_bytes", "Data that all hosts have recalled in the last hour.", archive.recalled_bytes),
     ):
         found.gauge(f"scoutfs_archive_{name}", text, labels, value)
+    for kind, size in (archive.stored_bytes or {}).items():
+        if kind != "total":
+            found.gauge("scoutfs_archive_stored_bytes", "Data on the target by kind.", labels | {"kind": kind}, size)
     for state, count in archive.files.items():
         found.gauge("scoutfs_archive_files", "Number of files by state.", labels | {"state": state}, count)
         found.gauge("scoutfs_archive_bytes", "Data by state.", labels | {"state": state}, archive.bytes[state])

@@ -1,5 +1,9 @@
 """The archive section in the output of `scoutfs status` and `scoutfs archive status`.  Pure."""
 
+from collections.abc import Iterator
+
+from scoutfs.archive.files.bandwidth import UNLIMITED
+from scoutfs.archive.files.orders import RESUME
 from scoutfs.archive.jobs.status import NAMED_MAX, ArchiveStatus, age_text
 from scoutfs.host.sizes import size_text
 
@@ -28,6 +32,7 @@ def archive_rows(found: ArchiveStatus) -> list[tuple[str, str]]:
         ("Audit", f"{audited}; {verified}"),
         *((state.capitalize(), amount(state)) for state in ("copied", "offline")),
         *((state.capitalize(), amount(state)) for state in ("skipped", "lost", "conflict") if found.files[state]),
+        *_target_rows(found),
         *(("Waiting", "{path} (user {uid}) for {for}".format_map(waiter)) for waiter in found.waiters[:NAMED_MAX]),
     ]
     if len(found.waiters) > NAMED_MAX:
@@ -44,3 +49,15 @@ def archive_rows(found: ArchiveStatus) -> list[tuple[str, str]]:
     if found.requests:
         rows.append(("Requests", ", ".join(f"{count} {name}" for name, count in sorted(found.requests.items()))))
     return rows
+
+
+def _target_rows(found: ArchiveStatus) -> Iterator[tuple[str, str]]:
+    if found.stored_bytes:
+        sizes = {name: size_text(size) for name, size in found.stored_bytes.items()}
+        parts = "{current} current, {old_versions} old versions, {catalog} catalog, {overhead} overhead"
+        yield "Target", f"{sizes['total']}: {parts.format_map(sizes)}"
+    if found.policy and found.policy.bandwidth != UNLIMITED:
+        now = f"{size_text(found.bandwidth_limit)}/s" if found.bandwidth_limit else UNLIMITED
+        yield "Bandwidth", now + (f" now ({found.policy.bandwidth})" if "," in found.policy.bandwidth else "")
+    if found.paused_age is not None:
+        yield "Paused", f"for {age_text(found.paused_age)}; no file is copied or released until {RESUME}"

@@ -204,7 +204,7 @@ def test_a_host_that_cannot_reach_the_target_hands_over_the_background_jobs(
             site.await_problem("recalling is failing on this host")  # although no program has needed the target yet
         path, _ = site.file("file")
         # Without a better host, the jobs stay where they are, and other hosts learn which one is failing.
-        failure = f"is failing on {socket.gethostname()}: "
+        failure = f" failing on {socket.gethostname()}: "
         wait_until(lambda: failure in site.archive("status", other.directory, check=False).stdout, "the report", 60)
         site.serve(other)
         # Before the upload, a command for each poll would only slow down the services.

@@ -1,0 +1,40 @@
+"""What is where: `scoutfs archive du`, and the status's figure for the target."""
+
+import json
+import os
+
+from tests.mounted.archive.site import Site
+from tests.mounted.cluster import Cluster
+
+
+def test_the_figures_agree_with_the_files_and_the_target_until_the_volume_leaves(cluster: Cluster):
+    def du(*words: object) -> dict[str, tuple[int, ...]]:
+        rows = map(json.loads, site.archive("du", "--json", *words).stdout.splitlines())
+        names = "files", "online_only_bytes", "copied_bytes", "offline_bytes"
+        return {row["file"].removeprefix(str(site.root)): tuple(row[name] for name in names) for row in rows}
+
+    site = Site(cluster).init("--encrypt", "--recovery-key", str(cluster.directory / "key"))
+    site.file("a/new", 1)
+    site.file("a/two\nlines/copied", 7000, "copy")
+    site.file("a/two\nlines/copied", 20, "copy")
+    offline, data = site.file(os.fsdecode(b"b/\xff"), 30_000, "release")
+    (site.root / "b/link").hardlink_to(offline)
+    (site.root / "b/loop").symlink_to(site.root)
+    directory = os.open(site.root / "b", os.O_RDONLY)
+    for name in ["x" * 255] * 17:  # deeper than PATH_MAX
+        os.mkdir(name, dir_fd=directory)
+        directory, parent = os.open(name, os.O_RDONLY, dir_fd=directory), directory
+        os.close(parent)
+    with open(os.open("deep", os.O_WRONLY | os.O_CREAT, dir_fd=directory), "wb") as file:
+        file.write(bytes(400))
+    os.close(directory)
+
+    assert du("-d", "1", site.root) == {"/a": (2, 1, 20, 0), "/b": (2, 400, 0, 30_000), "": (4, 401, 20, 30_000)}
+    assert site.archive("du", site.root / "a").stdout.splitlines()[-1].split()[:6] == ["1", "B", "20", "B", "0", "B"]
+    stored = site.status()["stored_bytes"]
+    assert stored["total"] == sum(path.stat().st_size for path in site.target.rglob("*") if path.is_file())
+    assert (stored["current"], stored["old_versions"]) == (30_020, 7000)
+
+    assert "only the recovery key can read" in site.archive("leave", site.root).stderr
+    assert offline.read_bytes() == data
+    assert "has no archive" in site.refusal("du", site.root)
