@@ -200,7 +200,7 @@ def test_directories_of_different_owners_are_not_merged(catalog: WrittenCatalog,
     catalog.full(directory(2, 1, "d", uid=OTHER_USER), copied(3, 2, "secret"))
     catalog.append(deleted(2), deleted(3), directory(4, 1, "d"), copied(5, 4, "first"))
     catalog.append(deleted(4), deleted(5), directory(6, 1, "d"), copied(7, 6, "second"))
-    assert volume.undelete("d") == {"d/first": 1, "d/second": 1}
+    assert volume.undelete("d", all_deleted=True) == {"d/first": 1, "d/second": 1}
     assert volume.problems == {"d": OTHER_OWNER}
 
 

@@ -133,11 +133,11 @@ class DirectoryVolume:
         restore.restore(self, self.target.url, "", at, self.report, merge=merge)
         return self.sizes()
 
-    def undelete(self, *paths: str, at: Moment = None) -> dict[str, int]:
+    def undelete(self, *paths: str, at: Moment = None, **options: Any) -> dict[str, int]:
         """Run an undelete, and return `sizes`."""
         self.problems = {}
         self.stored_policy = Policy(ARCHIVE, self.target.url, fsid=self.fsid)
-        restore.undelete(self, {names_of(path): names_of(path) for path in paths}, at, self.report)
+        restore.undelete(self, {names_of(path): names_of(path) for path in paths}, at, self.report, **options)
         return self.sizes()
 
     def report(self, names: tuple[bytes, ...], problem: str) -> None:

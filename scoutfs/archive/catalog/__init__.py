@@ -6,5 +6,6 @@ The modules:
     timeline           which object belongs to which time
     index, search      indexes of names and inodes, and the lookup of a path in them
     history, scratch   the directory tree that the catalog describes, and its temporary database
+    removals           which deletions in a tree belong to its last removal
     past, access       the attributes that a copy's contents had, and who could reach them
 """

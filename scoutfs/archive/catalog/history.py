@@ -66,10 +66,17 @@ _ADD_PENDING = """
 """
 _CLAIMS = """
     SELECT volume, ino, pending.parent, pending.number, stamp, is_directory, has_contents,
-        records.number IS NOT NULL AS has_copy, coalesce(deletions.number, 0) > rows.number OR rows.number < :base
+        records.number IS NOT NULL AS has_copy, coalesce(deletions.number, 0) > rows.number OR rows.number < :base,
+        CASE WHEN pending.number < rows.number THEN rows.number
+            WHEN deletions.number > rows.number THEN deletions.number ELSE 0 END
     FROM pending CROSS JOIN rows USING (volume, ino)
         LEFT JOIN records USING (volume, ino) LEFT JOIN deletions USING (volume, ino)
     WHERE depth = :depth AND name = :name ORDER BY pending.number DESC, rows.number, ino DESC
+"""
+_HOLDERS = """
+    SELECT name, volume, ino, rows.number, CASE WHEN deletions.number > rows.number THEN deletions.number ELSE 0 END
+    FROM names CROSS JOIN rows USING (volume, ino, number) LEFT JOIN deletions USING (volume, ino)
+    WHERE volume = :volume AND names.parent = :parent {} ORDER BY name, rows.number DESC, ino DESC
 """
 
 
@@ -102,6 +109,7 @@ class TreeEntry(NamedTuple):
     file: None for a directory that is not in the catalog
     is_chosen: True for a directory that may have any owner, such as a destination given by the administrator
     problem: if not empty, nothing is created for this entry, and this is the reason
+    claim: the claim by which `file` has got this name, if the walk has chosen it
     """
 
     depth: int
@@ -109,6 +117,7 @@ class TreeEntry(NamedTuple):
     file: CatalogFile | None
     is_chosen: bool = False
     problem: str = ""
+    claim: NameClaim | None = None
 
 
 class NameClaim(NamedTuple):
@@ -116,6 +125,7 @@ class NameClaim(NamedTuple):
 
     number: last catalog object in which the inode had the name
     stamp: the inode's `_stamp` at that time if the name was later unlinked, otherwise None
+    lost_in: a catalog object in which it no longer has the name, or 0 if there is none
     """
 
     volume: str
@@ -127,6 +137,7 @@ class NameClaim(NamedTuple):
     has_contents: bool
     has_copy: bool
     is_deleted: bool
+    lost_in: int
 
     @property
     def inode(self) -> InodeId:
@@ -135,6 +146,31 @@ class NameClaim(NamedTuple):
     @property
     def lacks_copy(self) -> bool:
         return self.has_contents and not self.has_copy
+
+
+class NameHolder(NamedTuple):
+    """An inode that has `name` in its last row, which is in the object `number`.  `deleted_in` is an object, or 0."""
+
+    name: bytes
+    volume: str
+    ino: int
+    number: int
+    deleted_in: int
+
+    @property
+    def inode(self) -> InodeId:
+        return self.volume, self.ino
+
+
+class Cutoff(NamedTuple):
+    """Selection of the names that were lost up to the object `last`, or that the full catalog from `base` lacks."""
+
+    last: int = 0
+    base: int = 0
+
+    def excludes(self, claim: NameClaim) -> bool:
+        """Return True if the claim is among them."""
+        return 0 < claim.lost_in <= self.last or claim.number < self.base
 
 
 def may_hold_files_of(old: CatalogRow, uid: int, crtime: int) -> bool:
@@ -157,7 +193,9 @@ class CatalogTree:
     """The directory tree described by the catalog objects loaded so far.  Objects can be loaded in any order.
 
     base: first object of a full catalog; an inode whose last row is older than this counts as deleted
-    with_deleted: make the walk include deleted inodes and links, and use the last copy of a file that was emptied
+    with_deleted: make the walk include deleted inodes and links, except those that `cutoff` excludes
+    refills: use the last copy of a file that was emptied
+    left_out: number of names that walks have omitted because all their files count as deleted
     keeps_rivals: if several files claim one name, keep the losers as NAME.~INO~, since they may only have been renamed
     is_intact: False once a damaged object has been found
     """
@@ -165,6 +203,9 @@ class CatalogTree:
     def __init__(self, database: sqlite3.Connection, target: Target, damaged: Callable[[DamagedCatalog], None]) -> None:
         self.base = 0
         self.with_deleted = False
+        self.cutoff = Cutoff()
+        self.refills = False
+        self.left_out = 0
         self.keeps_rivals = False
         self.is_intact = True
         self._execute = database.execute
@@ -266,6 +307,11 @@ class CatalogTree:
             return self._execute(query, directory).fetchall()
         return self._execute(f"{query} AND name = ?", (*directory, name)).fetchall()
 
+    def holders(self, directory: InodeId, name: bytes | None = None) -> Iterator[NameHolder]:
+        """Yield the inodes whose last row is in a directory, optionally only under `name`; by name, latest first."""
+        values = {"volume": directory[0], "parent": directory[1], "name": name}
+        return map(NameHolder._make, self._execute(_HOLDERS.format("" if name is None else "AND name = :name"), values))
+
     def needs(self, inode: InodeId, number: int) -> bool:
         """Return True if an inode's row in catalog object `number` is not superseded by the rows already loaded."""
         superseded = self._execute(
@@ -313,7 +359,7 @@ class CatalogTree:
         row = CatalogRow._make(marshal.loads(zlib.decompress(data) if is_compressed else data))
         if record != row.record:
             row = row._replace(record=record, label=label, is_current=False)
-        if self.with_deleted and not row.size and (copy := row.copy):
+        if self.refills and not row.size and (copy := row.copy):
             row = row._replace(size=copy.size, is_current=False)
         return CatalogFile(inode[0], row, bool(has_links))
 
@@ -369,8 +415,9 @@ class CatalogTree:
                 # Do not bring back a removed link if the file changed later: the new contents may not be meant for
                 # the users who can read that directory.
                 is_changed = not _stamp(file.row).startswith(winner.stamp or "")
-                yield TreeEntry(depth, name, file, problem=CHANGED_LINK if is_changed else "")
+                yield TreeEntry(depth, name, file, problem=CHANGED_LINK if is_changed else "", claim=winner)
             else:
+                self.left_out += 1
                 withheld.append(TreeEntry(depth, name, None))
             self._execute("DELETE FROM pending WHERE depth = ? AND name = ?", (depth, name))
             if is_directory:
@@ -387,10 +434,13 @@ class CatalogTree:
                 continue
             if winner is None or claim.inode == winner.inode or self._may_join(claim.inode, winner.row):
                 self._enter(claim.inode, depth + 1)
-            elif (self.with_deleted or not claim.is_deleted) and any(self.ever_in(claim.inode)):
+            elif not self._is_out(claim) and any(self.ever_in(claim.inode)):
                 is_incomplete = True
         if is_incomplete and not self.keeps_rivals:  # a restore puts them in lost+found
             yield TreeEntry(depth, name, None, problem=OTHER_OWNER)
+
+    def _is_out(self, claim: NameClaim) -> bool:
+        return self.cutoff.excludes(claim) if self.with_deleted else claim.is_deleted
 
     def _may_join(self, directory: InodeId, winner: CatalogRow) -> bool:
         return may_hold_files_of(self.file(directory).row, winner.uid, winner.crtime)
@@ -417,7 +467,7 @@ class CatalogTree:
         uncopied: NameClaim | None = None  # the newest file that has data but no copy
         predecessor: NameClaim | None = None  # the newest deleted file that has a copy
         for claim in self._claims(depth, name):
-            if claim.is_deleted and not self.with_deleted:
+            if self._is_out(claim):
                 if claim.has_copy:
                     predecessor = predecessor or claim
             elif claim.lacks_copy:

@@ -37,7 +37,7 @@ class Timeline:
 
     def __init__(self, target: Target, now: float) -> None:
         self.target = target
-        self._now = int(now)
+        self.now = int(now)
         self._stored_times = {number: int(each.time) for number, each in catalog.objects(target).items()}
         self.numbers = sorted(self._stored_times)
         self.header = lru_cache(maxsize=64)(self._header)
@@ -65,7 +65,7 @@ class Timeline:
         """
         later = (self.numbers[position] for position in range(bisect_right(self.numbers, number), len(self.numbers)))
         before = next(map(self._claimed_time, self.headers_back(number - 1)), 0)
-        after = next(map(self._claimed_time, filter(None, map(self.header, later))), self._now)
+        after = next(map(self._claimed_time, filter(None, map(self.header, later))), self.now)
         header = self.header(number)
         if header is None:
             return before  # the earliest possibility, so that a restore which may need the object reports it
@@ -91,7 +91,7 @@ class Timeline:
             return next(self.headers_back(number), CatalogHeader()).time
 
         first = bisect_left(self.numbers, True, key=lambda number: time_until(number) > 0)
-        return max(map(time_until, self.numbers[first : first + 2]), default=self._now)
+        return max(map(time_until, self.numbers[first : first + 2]), default=self.now)
 
     def _header(self, number: int) -> CatalogHeader | None:
         # The header is a gzip member of its own, with a checksum, so the rows need not be fetched.

@@ -54,9 +54,9 @@ THREADS = 3
 """Number of files that are created at once, so that this process and the node do not wait for each other."""
 THREADS_AFTER = 100
 """Number of entries that are created one by one.  Threads do not pay for fewer."""
+PATH_MAX = 4096
 
 _QUEUED_MAX = 16
-_PATH_MAX = 4096
 _SHOWN_NAMES = 4
 """Number of components kept at each end of a shortened path."""
 _LISTED_AT_ONCE = 1000
@@ -93,7 +93,7 @@ class PackSizes:
         return sizes[name]
 
 
-class _Level(NamedTuple):
+class PathLevel(NamedTuple):
     """One directory on the path from the root to the directory being restored.
 
     path_size: length of its path in bytes
@@ -140,7 +140,7 @@ class TreeRestorer:
         self._failed = failed
         self._is_undelete = is_undelete
         self._packs = PackSizes(database, volume.target)
-        self._path: list[_Level] = []
+        self._path: list[PathLevel] = []
         self._fd = -1
         self._named: Collection[Names] = ()
         self._pool = ThreadPoolExecutor(THREADS)
@@ -195,7 +195,7 @@ class TreeRestorer:
         """Return the path of an entry in the current directory, shortened if it exceeds PATH_MAX."""
         if not name:
             return ()
-        if self._path[-1].path_size + len(name) < _PATH_MAX:
+        if self._path[-1].path_size + len(name) < PATH_MAX:
             return (*(level.name for level in self._path[1:]), name)
         first = (level.name for level in self._path[1 : 1 + _SHOWN_NAMES])
         last = (level.name for level in self._path[1 - _SHOWN_NAMES :])
@@ -221,17 +221,21 @@ class TreeRestorer:
     def _enter(self, entry: TreeEntry) -> None:
         """Descend into a directory, creating it if necessary."""
         self._await_files()
+        with suppress(FileExistsError):
+            os.mkdir(entry.name, new_inodes.UNFINISHED if entry.file else 0o700, dir_fd=self._fd)
+            self._count_directory(entry)
+        self._descend(entry)
+
+    def _count_directory(self, entry: TreeEntry) -> None:
+        if file := entry.file:
+            self.count += 1
+            is_skipped = rule_of(file, b"") == marks.SKIP
+            skipped = "it was skipped: only files that had a copy are restored"
+            self._report(self._names(entry.name), skipped if is_skipped else _loss(file.row))
+
+    def _descend(self, entry: TreeEntry) -> None:
         name = entry.name
         file = entry.file
-        is_new = False
-        with suppress(FileExistsError):
-            os.mkdir(name, new_inodes.UNFINISHED if file else 0o700, dir_fd=self._fd)
-            is_new = True
-        if file and is_new:
-            self.count += 1
-            is_skipped = _rule(file, b"") == marks.SKIP
-            skipped = "it was skipped: only files that had a copy are restored"
-            self._report(self._names(name), skipped if is_skipped else _loss(file.row))
         fd = os.open(name, _DIRECTORY, dir_fd=self._fd)
         try:
             found = os.fstat(fd)
@@ -267,7 +271,9 @@ class TreeRestorer:
             acl = os.getxattr(self._fd, ACCESS_ACL) if os.fsdecode(ACCESS_ACL) in os.listxattr(self._fd) else b""
             final = InodeAccess(found.st_uid, found.st_gid, stat.S_IMODE(found.st_mode), acl)
         barriers = access.with_directory(above, final)
-        self._path.append(_Level(name, found.st_ino, path_size, _rule(file, rule), barriers, project, is_unfinished))
+        self._path.append(
+            PathLevel(name, found.st_ino, path_size, rule_of(file, rule), barriers, project, is_unfinished)
+        )
 
     def _in_project(self, row: CatalogRow, inherited: int) -> CatalogRow:
         return row._replace(project=self._trees.project_for(row.project, inherited))
@@ -293,7 +299,7 @@ class TreeRestorer:
             return os.open(self._volume.root, os.O_RDONLY)
         return self._volume.open(ino, _DIRECTORY)
 
-    def _finish(self, fd: int, level: _Level, depth: int) -> None:
+    def _finish(self, fd: int, level: PathLevel, depth: int) -> None:
         if level.is_unfinished:
             (data,) = self._database.execute("SELECT data FROM unfinished WHERE depth = ?", (depth,)).fetchone()
             with self._reporting(level.name):
@@ -319,9 +325,21 @@ class TreeRestorer:
         differences = _differences(file, restorable, row)
         # A warning must not wait in the queue: after a kill, the next run would not repeat it.
         is_plain = stat.S_ISREG(row.mode) and not (missing or differences or _is_remembered(file, row))
-        if is_plain and self.count >= THREADS_AFTER:
+        if is_plain and self._may_queue():
             self._queued[name] = self._pool.submit(new_inodes.make_regular, self._volume, self._fd, name, new)
             return
+        self._create(name, file, row, new)
+        self.count += 1
+        if missing:
+            self._failed(self._names(name), missing)
+        else:
+            self._report(self._names(name), differences)
+
+    def _may_queue(self) -> bool:
+        return self.count >= THREADS_AFTER
+
+    def _create(self, name: bytes, file: CatalogFile, row: CatalogRow, new: CatalogRow) -> None:
+        """Create a file as `new`, which is `row` with its final project and place, or link to an earlier name of it."""
         if ino := self._made_for(file, row):
             if row.retention:  # an earlier run may have set the flag, which forbids new links
                 self._volume.set_attributes(ino, retention=False)
@@ -330,11 +348,6 @@ class TreeRestorer:
             self._remember(file, row, new_inodes.make_regular(self._volume, self._fd, name, new))
         else:
             self._remember(file, row, new_inodes.make_special(self._volume, self._fd, name, new))
-        self.count += 1
-        if missing:
-            self._failed(self._names(name), missing)
-        else:
-            self._report(self._names(name), differences)
 
     def _await_files(self, left: int = 0) -> None:
         """Wait until only `left` files are queued.  The current directory must not change while there are any."""
@@ -391,7 +404,7 @@ class TreeRestorer:
     def _is_skipped(self, file: CatalogFile) -> bool:
         """Return True if a file has no current copy because a skip rule applied to it."""
         is_uncopied = file.row.has_contents and not file.row.is_current
-        return is_uncopied and _rule(file, self._path[-1].rule) == marks.SKIP
+        return is_uncopied and rule_of(file, self._path[-1].rule) == marks.SKIP
 
     def _restorable(self, file: CatalogFile) -> CatalogFile | None:
         """Return the state of a file that can be restored, or None if the file has data but no copy.
@@ -454,7 +467,8 @@ def _is_remembered(file: CatalogFile, row: CatalogRow) -> bool:
     return file.has_links or row.retention
 
 
-def _rule(file: CatalogFile | None, inherited: bytes) -> bytes:
+def rule_of(file: CatalogFile | None, inherited: bytes) -> bytes:
+    """Return the pin or skip rule of a file, given that of its directory."""
     return file.row.attributes().get(marks.RULE, inherited) if file else inherited
 
 

@@ -4,8 +4,9 @@ import errno
 import os
 import stat
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
-from itertools import chain, takewhile
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from itertools import takewhile
 from typing import NamedTuple
 
 from scoutfs.api import Rule, ScoutfsError, parse_rule
@@ -14,12 +15,14 @@ from scoutfs.archive.catalog.history import (
     OTHER_OWNER,
     CatalogFile,
     CatalogTree,
+    Cutoff,
     InodeId,
     Names,
     TreeEntry,
     catalog_tree,
 )
 from scoutfs.archive.catalog.past import CatalogPast
+from scoutfs.archive.catalog.removals import Removal, last_removal
 from scoutfs.archive.catalog.rows import CatalogHeader, CatalogRow, DamagedCatalog
 from scoutfs.archive.catalog.scratch import scratch_database
 from scoutfs.archive.catalog.search import CatalogSearch, with_first_missing
@@ -32,6 +35,8 @@ from scoutfs.archive.jobs import projects
 from scoutfs.archive.restore import new_inodes
 from scoutfs.archive.restore.builder import PackSizes, Report, TreeRestorer
 from scoutfs.archive.restore.imported_trees import ImportedTrees
+from scoutfs.archive.restore.listing import FileVersion, ListedFile, compared
+from scoutfs.archive.restore.preview import TreePreview
 from scoutfs.archive.targets.cipher import ArchiveKey
 from scoutfs.archive.targets.encrypted import check_key
 from scoutfs.archive.targets.targets import MARKER, Target
@@ -42,13 +47,8 @@ NO_SUCH_FILE = "the catalog has no such file; if it was renamed, try --list and 
 SAME_PLACE = "not restored: another of the given paths has the same name; undelete it with another --to"
 
 
-class FileVersion(NamedTuple):
-    """One version of a file.  `number` is the first catalog object that lists it, and `time` is that object's time."""
-
-    number: int
-    time: int
-    size: int
-    has_copy: bool
+Undone = Callable[[Names, Removal, int], None]
+"""Callback that receives a directory's path, the removal that was undone, and the number of names left out."""
 
 
 def restore(
@@ -101,29 +101,57 @@ def restore(
     return builder.count
 
 
-def undelete(volume: ArchivedVolume, places: dict[Names, Names], at: Moment, report: Report) -> int:
+def undelete(
+    volume: ArchivedVolume,
+    places: dict[Names, Names],
+    at: Moment,
+    report: Report,
+    *,
+    all_deleted: bool = False,
+    dry_run: bool = False,
+    undone: Undone = lambda *_: None,
+) -> int:
     """Recreate deleted files and trees, and return the number of directory entries created.  Raises ScoutfsError.
 
     No lock is needed.  A pack is kept for at least a day after its last reference expires, and by then the recreated
     files are in the catalog.
 
     places: {old path: new path}
-    at: restore the state at this moment; None restores the last version of each file
+    at: restore the state at this moment; None gives a file's last version, and undoes a tree's last removal
+    all_deleted: without `at`, restore the last version of every file that a tree has ever had
+    dry_run: report and count the entries, but create none
     """
     volume.refresh()
     timeline = Timeline(volume.target, volume.clock.now())
     with catalog_tree(volume.target, _Failures(report).damaged) as tree, scratch_database() as database:
         past = CatalogPast(database, timeline, _last_at(timeline, at))
         is_aside = any(old != new for old, new in places.items())
-        trees = ImportedTrees(volume, () if is_aside else quotas.own_rules(volume), is_aside=is_aside)
-        builder = TreeRestorer(volume, database, past, trees, report, report, is_undelete=True)
-        builder.build(None, _Paths(tree, timeline, at, report).entries(places), set(places.values()))
+        trees = ImportedTrees(volume, () if is_aside or dry_run else quotas.own_rules(volume), is_aside=is_aside)
+        kind = TreePreview if dry_run else TreeRestorer
+        builder = kind(volume, database, past, trees, report, report, is_undelete=True)
+        paths = _Paths(volume, tree, timeline, at, report)
+        builder.build(None, paths.entries(places, undone, all_deleted=all_deleted), set(places.values()))
     volume.sync()
     return builder.count
 
 
+def listing(volume: ArchivedVolume, path: Names, at: Moment, report: Report) -> Iterator[ListedFile]:
+    """Yield a directory and all that it held at the moment `at`, or ever.  Yield nothing for any other path.
+
+    Raises ScoutfsError and OSError.
+    """
+    timeline = Timeline(volume.target, volume.clock.now())
+    with catalog_tree(volume.target, _Failures(report).damaged) as tree, scratch_database() as database:
+        paths = _Paths(volume, tree, timeline, at, report)
+        if (found := paths.find(path, len(path))) and found.is_directory:
+            cutoff = paths.removal(found).cutoff
+            entries = paths.walk(found, Cutoff(), refills=False)
+            packs = PackSizes(database, volume.target)
+            yield from compared(bytes(volume.root), path[:-1], entries, cutoff, timeline, packs, report)
+
+
 def versions(volume: ArchivedVolume, path: Names, at: Moment, report: Report) -> list[FileVersion]:
-    """Return all versions of a path up to the moment `at`, oldest first.  Raises ScoutfsError."""
+    """Return all versions of a path, each with the first object that lists it, up to `at`.  Raises ScoutfsError."""
     timeline = Timeline(volume.target, volume.clock.now())
     damaged = _Failures(report).damaged
     with catalog_tree(volume.target, damaged) as tree, scratch_database() as database:
@@ -303,10 +331,23 @@ def _ways(tree: CatalogTree, levels: list[list[InodeId]]) -> list[_Way]:
     return ways
 
 
+class _Found(NamedTuple):
+    """A path in the catalog: its directories, its last component (None for the root), and the depth of its walk."""
+
+    way: _Way
+    name: bytes | None
+    depth: int
+    is_directory: bool
+
+
 class _Paths:
     """Resolver of paths in the catalog as it was at a given moment."""
 
-    def __init__(self, tree: CatalogTree, timeline: Timeline, at: Moment, report: Report) -> None:
+    def __init__(
+        self, volume: ArchivedVolume, tree: CatalogTree, timeline: Timeline, at: Moment, report: Report
+    ) -> None:
+        self._volume = volume
+        self._own_name = volume.note("head").get("volume")
         self._tree = tree
         self._timeline = timeline
         self._at = at
@@ -316,7 +357,7 @@ class _Paths:
         self._base = 0 if at is None else next(timeline.headers_back(last), CatalogHeader()).base
         self._search = CatalogSearch(tree, timeline, last)
 
-    def entries(self, places: dict[Names, Names]) -> Iterator[TreeEntry]:
+    def entries(self, places: dict[Names, Names], undone: Undone, *, all_deleted: bool) -> Iterator[TreeEntry]:
         """Yield the entries to create: for each old path, the ancestors of its new path and then its tree."""
         entered: list[TreeEntry] = []
         taken = None
@@ -326,28 +367,46 @@ class _Paths:
             if new == taken:
                 self._report(old, SAME_PLACE)
                 continue
-            steps, found = self._find(old, new)
-            first = next(found, None)
-            if first is None:
+            found = self.find(old, len(new))
+            if found is None:
                 self._report(old, NO_SUCH_FILE)
                 continue
             taken = new
             above = [
-                TreeEntry(depth + 1, name, steps[depth] if old == new else None, is_chosen=old != new)
+                TreeEntry(depth + 1, name, found.way.steps[depth] if old == new else None, is_chosen=old != new)
                 for depth, name in enumerate(new[:-1] if old else new)
             ]
             yield from above[_common_length(entered, above) :]
             entered = above
-            for entry in chain([first], found):
+            is_whole = all_deleted or not found.is_directory
+            removal = Removal() if is_whole else self.removal(found)
+            for entry in self.walk(found, removal.cutoff, refills=is_whole and self._at is None):
                 yield entry._replace(name=new[-1]) if entry.depth == len(new) else entry
+            if removal.end:
+                undone(old, removal, self._tree.left_out)
 
-    def _find(self, old: Names, new: Names) -> tuple[list[CatalogFile], Iterator[TreeEntry]]:
-        """Return (ancestor directories of the path `old`, walk of the tree at that path)."""
+    def removal(self, found: _Found) -> Removal:
+        """Return the last removal in a tree.  If a moment is given, none counts."""
+        if self._at is not None:
+            return Removal()
+        return last_removal(self._tree, self._timeline, found.way.parents, found.name, self._is_gone)
+
+    def walk(self, found: _Found, cutoff: Cutoff, *, refills: bool) -> Iterator[TreeEntry]:
+        """Return a walk of the tree at a path, with these settings of the `CatalogTree`."""
+        tree = self._tree
+        tree.cutoff, tree.refills, tree.left_out = cutoff, refills, 0
+        if found.name is None:
+            return (entry._replace(depth=entry.depth + found.depth) for entry in tree.walk_all())
+        return tree.walk(found.way.parents, found.name, found.depth)
+
+    def find(self, old: Names, depth: int) -> _Found | None:
+        """Load the tree at the path `old`, which is to be walked at `depth`.  Return None if there is none."""
+        self._tree.cutoff = Cutoff()
         if not old:
             self._search.load_all()
             self._apply_base()
-            return [], (entry._replace(depth=entry.depth + len(new)) for entry in self._tree.walk_all())
-        name, depth = old[-1], len(new)
+            return _Found(_Way(self._tree.roots(), []), None, depth, True)
+        name = old[-1]
         ways = _ways(self._tree, self._search.parents(old))
         if self._at is not None and not any(self._last_use(way, name) for way in ways):
             ways = self._latest_ways(old)
@@ -357,11 +416,21 @@ class _Paths:
         self._apply_base()
         ways = [way for way in ways if any(self._tree.walk(way.parents, name, depth))]
         if not ways:
-            return [], iter(())
+            return None
         way, *others = sorted(ways, key=lambda way: self._last_use(way, name), reverse=True)
         if any(self._tree.subdirectories(each, name) for other in others for each in other.parents):
             self._report(old, OTHER_OWNER)
-        return way.steps, self._tree.walk(way.parents, name, depth)
+        top = next(self._tree.walk(way.parents, name, depth))
+        return _Found(way, name, depth, top.file is None or stat.S_ISDIR(top.file.row.mode))
+
+    def _is_gone(self, inode: InodeId) -> bool:
+        """Return True if the inode is one of this volume's, and no longer exists."""
+        if inode[0] != self._own_name:
+            return False
+        with suppress(ScoutfsError):  # a damaged inode is lost as well
+            file = self._volume.describe(inode[1])
+            return file is None or not file.inode.nlink
+        return True
 
     def _last_use(self, way: _Way, name: bytes) -> int:
         return max((self._tree.last_use(each, name) for each in way.parents), default=0)

@@ -92,7 +92,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     _add_paths(parser)
     restoring.add_moment(parser)
     parser.add_argument("--to", metavar="DIR", help="put them into this directory of the volume")
-    parser.add_argument("--list", action="store_true", help="only list the versions of each path, for --at")
+    either = parser.add_mutually_exclusive_group()
+    either.add_argument("--list", action="store_true", help="only list a file's versions, or what a directory held")
+    either.add_argument("-n", "--dry-run", action="store_true", help="only show what would be restored")
+    parser.add_argument("--all-deleted", action="store_true", help="also restore what was deleted from a tree earlier")
     example = "/mnt s3://bucket/prefix"
     parser = actions.add("restore", "fill a new volume with offline files", example, restoring.restore_volume)
     _add_target(parser)

@@ -1,5 +1,6 @@
 """Restores from the target alone, ownership of an archive, and the collection of packs."""
 
+import json
 import os
 import shutil
 import time
@@ -114,6 +115,10 @@ def test_undelete(cluster: Cluster):
     site.refusal("undelete", "--to", link, path)
     site.refusal("undelete", "--to", site.root, link / "kept")
     assert [(site.root / "kept").exists(), (link / "file").exists()] == [False, False]
+    preview = site.archive("undelete", "--dry-run", site.root / "tree").stdout.splitlines()
+    assert preview == [str(path.parent), str(path), "Files and directories that would be restored: 2"]
+    rows = site.archive("undelete", "--list", "--json", site.root / "tree").stdout.splitlines()
+    assert [json.loads(row)["now"] for row in rows] == ["same", "deleted", "deleted", "same"]
     site.archive("undelete", site.root / "tree")
     oldest = site.archive("undelete", "--list", path).stdout.split()[1]
     site.archive("undelete", "--at", oldest, "--to", site.root / "old", path)
