@@ -32,7 +32,7 @@ class FileVersion(NamedTuple):
     has_copy: bool
 
 
-class ListedFile(NamedTuple):
+class PastFile(NamedTuple):
     """Entry of a directory's listing, with the last catalog object in which it had this path."""
 
     names: Names
@@ -48,7 +48,7 @@ def compared(
     timeline: Timeline,
     packs: PackSizes,
     report: Report,
-) -> Iterator[ListedFile]:
+) -> Iterator[PastFile]:
     """Compare a walk of entries of the directory `above` with the volume at `root`.  Raises OSError and TargetError."""
     time_of = cache(timeline.time_of)
     names = list(above)
@@ -75,7 +75,7 @@ def compared(
                 row.is_current and (record := row.copy) and not packs.problem(record)
             )
             fate = _fate(row, found, is_earlier=cutoff.excludes(entry.claim))
-            yield ListedFile(tuple(names), FileVersion(number, time_of(number), row.size, has_copy), fate)
+            yield PastFile(tuple(names), FileVersion(number, time_of(number), row.size, has_copy), fate)
 
 
 def _fate(row: CatalogRow, found: os.stat_result | None, *, is_earlier: bool) -> FileFate:

@@ -35,7 +35,7 @@ from scoutfs.archive.jobs import projects
 from scoutfs.archive.restore import new_inodes
 from scoutfs.archive.restore.builder import PackSizes, Report, TreeRestorer
 from scoutfs.archive.restore.imported_trees import ImportedTrees
-from scoutfs.archive.restore.listing import FileVersion, ListedFile, compared
+from scoutfs.archive.restore.listing import FileVersion, PastFile, compared
 from scoutfs.archive.restore.preview import TreePreview
 from scoutfs.archive.targets.cipher import ArchiveKey
 from scoutfs.archive.targets.encrypted import check_key
@@ -135,7 +135,7 @@ def undelete(
     return builder.count
 
 
-def listing(volume: ArchivedVolume, path: Names, at: Moment, report: Report) -> Iterator[ListedFile]:
+def listing(volume: ArchivedVolume, path: Names, at: Moment, report: Report) -> Iterator[PastFile]:
     """Yield a directory and all that it held at the moment `at`, or ever.  Yield nothing for any other path.
 
     Raises ScoutfsError and OSError.

@@ -5,7 +5,6 @@ import re
 import secrets
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from itertools import count
 
 lazy from cryptography.exceptions import InvalidTag
 lazy from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -69,10 +68,8 @@ def encrypt(key: ArchiveKey, name: str, data: Iterable[bytes]) -> Iterator[bytes
     """Yield the stored form of an object.  Each call has its own subkey, because a name can be used again."""
     salt = secrets.token_bytes(SALT_SIZE)
     cipher = _cipher(key, name, salt)
-    numbers = count()
-    for chunks in _chunks(data, PLAIN_SIZE):
-        sealed = (cipher.encrypt(_nonce(next(numbers), len(it) < PLAIN_SIZE), it, None) for it in chunks)
-        yield salt.join([b"", *sealed])
+    for number, chunk in enumerate(_chunks(data, PLAIN_SIZE)):
+        yield salt + cipher.encrypt(_nonce(number, len(chunk) < PLAIN_SIZE), chunk, None)
 
 
 class Decryption:
@@ -93,12 +90,11 @@ class Decryption:
 
         Raises BadChunk, after which it may be called again.
         """
-        for chunks in _chunks(stored, STORED_SIZE):
-            for chunk in chunks:
-                if self.number != self.end:
-                    data = self._decrypt(memoryview(chunk))
-                    self.number += 1
-                    yield data
+        for chunk in _chunks(stored, STORED_SIZE):
+            if self.number != self.end:
+                data = self._decrypt(chunk)
+                self.number += 1
+                yield data
 
     def _decrypt(self, chunk: memoryview) -> bytes:
         salt = bytes(chunk[:SALT_SIZE])
@@ -126,8 +122,8 @@ def _nonce(number: int, is_last: bool) -> bytes:
     return (number << 8 | is_last).to_bytes(12)
 
 
-def _chunks(data: Iterable[bytes], size: int) -> Iterator[list[memoryview | bytearray]]:
-    """Yield the same bytes as lists of chunks of `size`, and then one shorter chunk, which may be empty."""
+def _chunks(data: Iterable[bytes], size: int) -> Iterator[memoryview]:
+    """Yield the same bytes in chunks of `size`, and then one shorter chunk, which may be empty."""
     rest = bytearray()
     for each in data:
         part = memoryview(each)
@@ -135,6 +131,7 @@ def _chunks(data: Iterable[bytes], size: int) -> Iterator[list[memoryview | byte
         rest += part[:missing]
         if len(rest) == size:
             starts = range(missing, len(part) - size + 1, size)
-            yield [rest, *(part[start : start + size] for start in starts)]
+            yield memoryview(rest)
+            yield from (part[start : start + size] for start in starts)
             rest = bytearray(part[missing + len(starts) * size :])
-    yield [rest]
+    yield memoryview(rest)
