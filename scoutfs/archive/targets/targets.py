@@ -239,7 +239,8 @@ class DirectoryTarget(Target):
             try:
                 written = hashlib.sha256()
                 stored = hashlib.sha256()
-                with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+                fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+                with open(fd, "wb", CHUNK_SIZE) as file:
                     for chunk in chunks:
                         written.update(chunk)
                         file.write(chunk)
