@@ -15,7 +15,7 @@ The modules:
     tears                           superblocks that a power cut has torn
     generation, mark                our extensions of the superblock and of a quorum block
     backup                          the second copy of the start of the metadata device
-    key_record                      the volume's key
+    key_record, label               the volume's key and its label
     confirmations, fence_records    records of dead and fenced nodes
     twins                           blocks that reveal two hosts with one name or address
 
@@ -32,7 +32,7 @@ The modules:
 
     message                         UDP messages for elections
     net, payloads                   TCP messages to and from the server
-    faults, file_locks, members, notices, recalls, space, uses
+    faults, file_locks, load, members, notices, recalls, space, uses
                                     payloads of our extensions
     ioctl                           request numbers and arguments of ioctl(2)
 

@@ -46,6 +46,8 @@ class Magic(IntEnum):
     """Extension: a 4 KiB page with a second superblock (spec 07 §2.9)."""
     KEY = 0x7A4B19E3
     """Extension: a 4 KiB block with the volume's key (spec 07 §7.7)."""
+    LABEL = 0x4C9D36A5
+    """Extension: a 4 KiB block with the volume's label (spec 07 §2.12)."""
 
 
 BlockHeader = FixedStruct(

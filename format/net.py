@@ -58,6 +58,9 @@ class Command(IntEnum):
     WANT_SPACE = 184
     GRANT_SPACE = 185
     SERVE_SPACE = 186
+    POLL_LOAD = 200
+    GET_LOAD = 201
+    REPORT_LOAD = 202
 
 
 _COMMANDS = frozenset(Command)
@@ -93,6 +96,7 @@ class GreetingFlag(IntFlag):
     NONE = 0
     FAREWELL = 1
     QUORUM = 2
+    LOAD = 1 << 36
     COMMIT_LOGS = 1 << 40
     SPACE = 1 << 44
     NOTICES = 1 << 46
@@ -134,6 +138,7 @@ EXTENSIONS = (
     | GreetingFlag.USES
     | GreetingFlag.NOTICES
     | GreetingFlag.SPACE
+    | GreetingFlag.LOAD
 )
 """The extensions that a client offers in its greeting.  The server replies with the subset it supports (spec 07 §3)."""
 

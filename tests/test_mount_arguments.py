@@ -40,6 +40,7 @@ NEED_A_MOUNT = [
     "resize-devices --data 2T {}",
     "statfs --single-field=rid {}",
     "sync {}",
+    "top --interval 2 {}",
 ]
 MOUNT_OR_DEVICE = [
     "cat {} a b",
@@ -76,6 +77,7 @@ NEED_A_DEVICE = [
     f"change-quorum-config --offline -Q {SLOT} {{}}",
     "check-fencing {}",
     "fsck -n {}",
+    "label {}",
     f"mkfs -Q {SLOT} {{}}",
     "prepare-empty-data-device --check {}",
     "print {}",

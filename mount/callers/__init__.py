@@ -30,6 +30,9 @@ even to root.  Without an answer, the node prefers a delay or an error to a loss
   * Does this OPEN have O_TRUNC?              readwrite.staging         no: with `norecall`, it fails
     Which program is waiting?                 ioctl.recalls             none: the status shows it as unknown
 
+    Load
+    Which program causes load?                control.caller_load       none: `scoutfs top` shows its user and parent
+
     Waits and file locks
     Has the caller been killed?               session.inflight          no: its request keeps waiting
     Has the thread exited?                    session.inflight,         no, but F_GETLK reports a stand-in for it

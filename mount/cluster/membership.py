@@ -90,12 +90,21 @@ class Membership:
         self._role = role
         self._role_change = trio.Lock()
         """Lock that serializes changes of the node's role and of its shared keys."""
+        self._is_returning = member.slot is None and self.wants_slot
+        """True after a rejoin, until the node has a member again or no longer wants its slot."""
         member.on_change = self._show_role
 
     @property
     def wants_slot(self) -> bool:
         """True if the node is a member, or should become one again."""
         return self._role.address is not None
+
+    @property
+    def starting_slot(self) -> int | None:
+        """The slot whose member is about to start, or has not reported its status yet; otherwise None."""
+        if self._member.slot is None:
+            return self._role.slot if self._is_returning and self.wants_slot else None
+        return self._member.slot if self._member.status is None else None
 
     async def take_wanted_slot(self) -> None:
         """Take the wanted slot whenever that is possible, until cancelled.
@@ -108,6 +117,7 @@ class Membership:
                 async with self._role_change:
                     if self._member.slot is None and (slot := await self._wanted_slot()) is not None:
                         await self._join(slot)
+                self._is_returning = False
                 failure = ""
             except ScoutfsError as error:
                 if failure != str(error):

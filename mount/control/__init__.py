@@ -4,6 +4,7 @@ The modules:
 
     tree                              entry point: the files of `.scoutfs`
     state, metrics, health            their contents: the node's state, its metrics, and the cluster's health
+    load, caller_load                 the load of all nodes, and of this node's users and programs
     running_options, volume_options   options of the mount and of the volume that can change while it runs
     filesystem                        these files as a pyfuse3 filesystem
     handlers, relay                   how the kernel's requests reach it

@@ -94,10 +94,6 @@ class ControlFilesystem(pyfuse3.Operations):
             self._tree.remember(ino)
             return attributes
 
-    async def getattr(self, inode: int, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
-        with self._request(f"getattr({inode})"):
-            return self.attributes(inode)
-
     async def setattr(
         self,
         inode: int,

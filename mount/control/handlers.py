@@ -22,7 +22,7 @@ from scoutfs.mount.control.relay import REPLY_MAX, ControlRelay
 from scoutfs.mount.fuse.protocol import Entry, OpenReply, Request, node_of
 from scoutfs.mount.fuse.spool import Spooled
 
-LOOKUP, GETATTR, SETATTR, OPEN, READ, WRITE, RELEASE, READDIRPLUS = 1, 3, 4, 14, 15, 16, 18, 44
+LOOKUP, SETATTR, OPEN, READ, WRITE, RELEASE, READDIRPLUS = 1, 4, 14, 15, 16, 18, 44
 
 _FOREVER = 10 * 365 * 86400.0
 """Timeout in seconds of a dentry that never changes."""
@@ -68,8 +68,8 @@ class OpenControlFile:
 class ControlHandlers:
     """Handlers for inode numbers from `control.FIRST_INO` up.  They raise OSError.
 
-    The node's own probes pass through `.scoutfs`, and may hold up a cluster lock.  So they and the attributes of that
-    directory are answered at once, and do not queue for pyfuse3.
+    The node's own probes pass through `.scoutfs`, and may hold up a cluster lock.  So they are answered at once, and
+    do not queue for pyfuse3.  Neither does GETATTR, which Linux sends for each step of a path.
 
     probed: returns the reply if a lookup is one of this node's own probes, otherwise None
     For the other arguments, see `ControlFilesystem`.
@@ -101,7 +101,7 @@ class ControlHandlers:
     async def lookup(self, parent: int, name: bytes, request: Request) -> Entry:
         if parent == ROOT_INO:
             self._tree.remember(control.FIRST_INO)
-            top = self._top()
+            top = self._attributes(control.FIRST_INO)
             # Never let this dentry expire: a new lookup would block behind any create in the root directory.
             top.entry_timeout = _FOREVER
             return top
@@ -113,9 +113,7 @@ class ControlHandlers:
         self._tree.forget(ino, count)
 
     async def getattr(self, ino: int, request: Request) -> Entry:
-        if ino == control.FIRST_INO:
-            return self._top()
-        return _entry(await self.relay.ask(GETATTR, ino, bytes(16), request.uid))
+        return self._attributes(ino)
 
     async def setattr(self, ino: int, new: NewAttributes, size: int | None, request: Request) -> Entry:
         values = new.mode, new.uid, new.gid, size  # in the order of their FATTR bits
@@ -145,11 +143,10 @@ class ControlHandlers:
             reply = await self.relay.ask(opcode, ino, body, request.uid)
         return reply  # noqa: RET504, because mypy cannot know that nothing cancels this scope
 
-    def _top(self) -> Entry:
-        """Return the attributes of `.scoutfs` itself."""
-        top = self.filesystem.attributes(control.FIRST_INO)
-        times = top.st_atime_ns, top.st_mtime_ns, top.st_ctime_ns
-        return Entry(0, top.st_ino, top.st_mode, top.st_nlink, top.st_uid, top.st_gid, 0, 0, 0, *times)
+    def _attributes(self, ino: int) -> Entry:
+        it = self.filesystem.attributes(ino)
+        times = it.st_atime_ns, it.st_mtime_ns, it.st_ctime_ns
+        return Entry(0, it.st_ino, it.st_mode, it.st_nlink, it.st_uid, it.st_gid, 0, it.st_size, 0, *times)
 
 
 def _entry(reply: bytes) -> Entry:

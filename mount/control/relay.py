@@ -54,7 +54,8 @@ class ControlRelay:
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(pyfuse3.main, 1, MAX_TASKS)
-                await self._send(next(self._numbers), _INIT, 0, struct.pack("=4I", MAJOR, _MINOR, 0, DO_READDIRPLUS))
+                offer = struct.pack("=4I", MAJOR, _MINOR, 0, DO_READDIRPLUS)
+                await self._send(_message(next(self._numbers), _INIT, 0, offer))
                 task_status.started()
                 while True:
                     await trio.lowlevel.wait_readable(self._socket)
@@ -75,8 +76,10 @@ class ControlRelay:
         unique = next(self._numbers)
         answered = self._unanswered[unique] = trio.Event()
         try:
-            async with self._turn(uid, ino), self._turn(uid), self._sending:
-                await self._send(unique, opcode, ino, body)
+            message = _message(unique, opcode, ino, body)
+            if self._turns or not self._try_send(message):  # turns exist only while the socket is full
+                async with self._turn(uid, ino), self._turn(uid), self._sending:
+                    await self._send(message)
             await answered.wait()
         finally:
             del self._unanswered[unique]
@@ -98,10 +101,17 @@ class ControlRelay:
     def _turn(self, *key: int) -> Promptly:
         return self._turns.setdefault(key, Promptly(trio.Lock()))
 
-    async def _send(self, unique: int, opcode: int, ino: int, body: bytes) -> None:
-        message = _IN_HEADER.pack(_IN_HEADER.size + len(body), opcode, unique, ino) + body
-        while True:
-            with suppress(BlockingIOError):
-                self._socket.send(message)
-                return
+    async def _send(self, message: bytes) -> None:
+        while not self._try_send(message):
             await trio.lowlevel.wait_writable(self._socket)
+
+    def _try_send(self, message: bytes) -> bool:
+        try:
+            self._socket.send(message)
+        except BlockingIOError:
+            return False
+        return True
+
+
+def _message(unique: int, opcode: int, ino: int, body: bytes) -> bytes:
+    return _IN_HEADER.pack(_IN_HEADER.size + len(body), opcode, unique, ino) + body

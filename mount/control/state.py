@@ -9,12 +9,14 @@ from typing import Any, Protocol
 from scoutfs.client.node_lifecycle import Lifecycle
 from scoutfs.counters import Counters
 from scoutfs.keys.current import CurrentKeys
+from scoutfs.mount.control.load import ClusterLoad
 from scoutfs.mount.control.metrics import NodeMetrics, Requests
 from scoutfs.mount.control.running_options import RunningOptions
 from scoutfs.mount.control.tree import ShownMember
 from scoutfs.mount.control.volume_options import LiveVolumeOptions
 from scoutfs.mount.fuse.free_space import SpaceNow
 from scoutfs.mount.host.daemonize import MountLog
+from scoutfs.quorum.status import QuorumStatus, Role
 from scoutfs.storage.volume import Volume
 from scoutfs.waits import Waits, waits_text
 
@@ -34,6 +36,23 @@ class CountingMember(ShownMember, Protocol):
     def counters(self) -> Mapping[str, int]: ...
 
 
+class StartingMember:
+    """Stand-in for a member that has not reported yet, so that `quorum/status` answers throughout a rejoin.
+
+    Its term is 0, so that nobody takes it for a member that already follows the leader.
+    """
+
+    is_leader = False
+    fences = ()
+    counters: Mapping[str, int] = frozendict()
+
+    def __init__(self, status: QuorumStatus) -> None:
+        self.status = status
+
+    def answer_fence(self, rid: int, answer: str) -> None:
+        """Ignore an answer: only a leader has fence requests."""
+
+
 class ShownParticipation(Protocol):
     """The control directory's view of a node's role in the cluster."""
 
@@ -44,6 +63,10 @@ class ShownParticipation(Protocol):
     @property
     def member(self) -> CountingMember | None:
         """The node's quorum member, or None if the node has no quorum slot."""
+
+    @property
+    def starting_slot(self) -> int | None:
+        """See `Membership.starting_slot`."""
 
     @property
     def volume_options(self) -> LiveVolumeOptions:
@@ -109,6 +132,7 @@ class NodeView:
         participation: ShownParticipation,
         access: ShownAccess,
         requests: ShownRequests,
+        load: ClusterLoad,
         waits: Callable[[], Waits],
         own_counters: Counters,
         statfs: Callable[[], Awaitable[SpaceNow]],
@@ -124,6 +148,7 @@ class NodeView:
         self.metadata_path = options.given.metadev_path or volume.metadata_path
         self.options = options
         self.volume_options = participation.volume_options
+        self.load = load
         self.log = log
         self.log_text = log.text
         self.list_locks = access.list_locks
@@ -146,7 +171,9 @@ class NodeView:
     @property
     def member(self) -> CountingMember | None:
         """The node's quorum member, or None if the node has no quorum slot."""
-        return self._participation.member
+        if (slot := self._participation.starting_slot) is None:
+            return self._participation.member
+        return StartingMember(QuorumStatus(slot, 0, Role.FOLLOWER, vote_for=-1, votes=0, timeout=self.now()))
 
     @property
     def leaving(self) -> bool:
@@ -198,4 +225,5 @@ class NodeView:
 
     def _groups(self) -> dict[str, Any]:
         event_loop = {"longest_stall_secs": round(self._longest_stall(), 3)}
-        return self._participation.metrics(self._fences()) | self._access.metrics() | {"event_loop": event_loop}
+        own = {"event_loop": event_loop, "load": self.load.own.group()}
+        return self._participation.metrics(self._fences()) | self._access.metrics() | own

@@ -16,6 +16,7 @@ The kernel module does not have these:
     pids, control               the node's processes, and its socket for commands
     key_ids                     the IDs of the shared keys
     metrics                     the node's statistics, as JSON
+    load, load_by_caller        the counters of all nodes, as JSON; the second with their users and programs
     log, errors, requests       recent messages, failed requests, and blocked requests
     locks                       the file locks of all nodes, as JSON
 
@@ -135,6 +136,16 @@ class LiveOptions(Protocol):
     async def set_zone_blocks(self, value: int | None, /) -> None: ...
 
 
+class ShownLoad(Protocol):
+    """The load of the cluster, see `scoutfs.mount.control.load`."""
+
+    @property
+    def totals_text(self) -> str: ...
+    @property
+    def callers_text(self) -> str: ...
+    async def refresh(self) -> None: ...
+
+
 class ShownNode(Protocol):
     """The state of a node that the directory shows.  Texts end with a newline unless they are empty."""
 
@@ -154,6 +165,8 @@ class ShownNode(Protocol):
     def options(self) -> RunningOptions: ...
     @property
     def member(self) -> ShownMember | None: ...
+    @property
+    def load(self) -> ShownLoad: ...
     @property
     def leaving(self) -> bool: ...
     async def list_locks(self) -> dict[str, Any] | None: ...
@@ -285,6 +298,8 @@ def _own_files(node: ShownNode) -> dict[str, TreeEntry]:
         "control": _text_file(node.control_text),
         # Errors, the log and requests are private: they name files, which may be in private directories.
         "errors": _private_file(node.errors_text),
+        "load": File(lambda: node.load.totals_text.encode(), refresh=node.load.refresh),
+        "load_by_caller": File(lambda: node.load.callers_text.encode(), refresh=node.load.refresh, private=True),
         "locks": _locks_file(node),
         "log": _private_file(node.log_text),
         "metrics": File(lambda: os.fsencode(node.metrics_text()), refresh=node.refresh_metrics),

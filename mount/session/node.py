@@ -15,6 +15,7 @@ import trio
 from scoutfs.client.connection.renewals import Renewals
 from scoutfs.client.node_lifecycle import Departure, Step
 from scoutfs.host.workers import offload
+from scoutfs.mount.control.caller_load import CallerLoad
 from scoutfs.mount.control.control_dentry import ControlDentry
 from scoutfs.mount.control.tree import Directory
 from scoutfs.mount.fuse.free_space import FreeSpace
@@ -76,6 +77,7 @@ class Node:
     frontend: Frontend
     frontends: Frontends
     callers: Callers
+    caller_load: CallerLoad
     waits: Callable[[], Waits]
 
     async def run(
@@ -105,6 +107,7 @@ class Node:
             nursery.start_soon(self._leave_when_disconnected)
             nursery.start_soon(self._keep_control_cached)
             nursery.start_soon(self._log_long_waits)
+            nursery.start_soon(self.caller_load.run)
             if self.listening is not None:
                 nursery.start_soon(self.leaving.commands.serve, self.listening)
             failure = await self.startup.run(command)

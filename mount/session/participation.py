@@ -103,6 +103,7 @@ class NoParticipation:
     """Implementation of `Participation` for a mount that reads the volume as it is on the devices."""
 
     member = None
+    starting_slot = None
     wants_slot = False
     is_only_member = False
 
@@ -222,6 +223,10 @@ class ClusterParticipation:
     @property
     def wants_slot(self) -> bool:
         return self._membership.wants_slot
+
+    @property
+    def starting_slot(self) -> int | None:
+        return self._membership.starting_slot
 
     @property
     def is_only_member(self) -> bool:

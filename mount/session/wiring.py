@@ -6,6 +6,7 @@ from typing import cast
 
 import trio
 
+from scoutfs.client.connection.client import Client
 from scoutfs.client.node_lifecycle import Lifecycle
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
@@ -14,6 +15,7 @@ from scoutfs.host.workers import run_in_thread
 from scoutfs.member.handle import MemberHandle
 from scoutfs.metadata.free_space import Statfs, read_statfs
 from scoutfs.mount.control.control_dentry import ControlDentry
+from scoutfs.mount.control.load import ClusterLoad, NodeLoad
 from scoutfs.mount.control.state import NodeView, ShownRequests
 from scoutfs.mount.control.tree import control_directory
 from scoutfs.mount.fuse.backlog import Backlog
@@ -160,6 +162,13 @@ def build_node(
         # Causes come before their effects.
         return volume.waits("node") | participation.waits() | steps.waits() | inflight.waits()
 
+    load = NodeLoad(
+        carried.load,
+        lambda: participation.pids().get("member"),
+        access.metrics,
+        counters.snapshot,
+        lambda: len(inflight.blocked(trio.current_time())),
+    )
     view = NodeView(
         volume=volume,
         rid=resources.rid,
@@ -171,6 +180,7 @@ def build_node(
         requests=ShownRequests(
             operations, operations.raw_handler.count, errors.text, lambda: inflight.text(trio.current_time())
         ),
+        load=ClusterLoad(load, resources.rid, client if isinstance(client, Client) else None),
         waits=waits,
         own_counters=counters,
         statfs=free_space.statfs,
@@ -198,6 +208,7 @@ def build_node(
         frontend=frontend,
         frontends=frontends,
         callers=callers,
+        caller_load=load.callers,
         waits=waits,
     )
 

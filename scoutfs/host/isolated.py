@@ -47,6 +47,13 @@ class Isolated[Result]:
             _be_the_child(writing, function, arguments)
         os.close(writing)
 
+    @property
+    def has_ended(self) -> bool:
+        """True if `result` would not have to wait for the function."""
+        poll = select.poll()
+        poll.register(self._reading, select.POLLIN)
+        return bool(poll.poll(0))
+
     def result(self, deadline: float) -> Result:
         """Wait for the function and return its result.  Call this exactly once.
 

@@ -3,6 +3,7 @@
 Never read /proc/PID/stat here.  That read waits for an execve(2), which may itself be waiting for us to close a file.
 """
 
+import time
 from contextlib import suppress
 from functools import partial
 from queue import Empty, SimpleQueue
@@ -51,6 +52,14 @@ def read_cpu_time(tid: int) -> float | None:
     """Return the seconds for which a thread has run, or None if its scheduler statistics are unavailable."""
     fields = _read(tid, "schedstat").split()
     return int(fields[0]) / 1e9 if fields else None
+
+
+def processor_time(pid: int) -> float:
+    """Return the seconds for which all threads of a process have run, or 0 if it has exited."""
+    try:
+        return time.clock_gettime(~pid << 3 | 2)  # the result of clock_getcpuclockid(3), which Python lacks
+    except OSError:
+        return 0.0
 
 
 def _read(tid: int, name: str) -> bytes:

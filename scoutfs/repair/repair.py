@@ -22,6 +22,7 @@ from scoutfs.repair.policy import IN_PLACE, MOUNTS, NOT_REPAIRED, WITHOUT_USER_D
 from scoutfs.repair.rebuild import Rebuilt, rebuild
 from scoutfs.repair.small_blocks import (
     impossible_totals,
+    lost_labels,
     new_data_super_block,
     new_quorum_blocks,
     new_super_block,
@@ -383,6 +384,7 @@ class _Repair:
                 starts = range(0, len(block), SMALL_BLOCK_SIZE)
                 blocks |= {offset + at: block[at : at + SMALL_BLOCK_SIZE] for at in starts}
         writes = [self._replacement(offset, block) for offset, block in blocks.items()]
+        writes += lost_labels(self._device, self._data, new.fsid)
         data_super = new_data_super_block(self._meta, self._data, new)
         if data_super is not None:
             writes.append(Replacement("data", SUPER_OFFSET, read_block(self._data, SUPER_OFFSET), data_super))

@@ -1,10 +1,11 @@
-"""Repair of the quorum blocks and both superblocks, which hold no user data and are rewritten in place."""
+"""Repair of the quorum blocks, the label and both superblocks, which hold no user data and are rewritten in place."""
 
 from collections.abc import Mapping
 from typing import Any
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import LARGE_BLOCK_SIZE, QUORUM_MAX_SLOTS, SMALL_BLOCK_SIZE, SUPER_BLKNO, Magic
+from scoutfs.format.label import build_label
 from scoutfs.format.quorum import QuorumBlock
 from scoutfs.format.superblock import (
     EXTENSION_FLAGS,
@@ -18,8 +19,9 @@ from scoutfs.fsck import quorum, superblock
 from scoutfs.fsck.kinds import Kind
 from scoutfs.fsck.report import Report
 from scoutfs.quorum.leaders import with_nodes_ended
-from scoutfs.repair.transaction import counted
+from scoutfs.repair.transaction import Replacement, counted, read_block
 from scoutfs.storage.device import Device
+from scoutfs.storage.labels import LABEL_OFFSET, read_label
 from scoutfs.storage.overlay import Overlay
 from scoutfs.storage.volume import QUORUM_OFFSET, SUPER_OFFSET, read_quorum_block
 
@@ -43,6 +45,18 @@ def new_quorum_blocks(meta: Device, super_block: SuperBlock) -> dict[int, bytes]
         if new != old:
             blocks[QUORUM_OFFSET + slot * SMALL_BLOCK_SIZE] = new.build()
     return blocks
+
+
+def lost_labels(meta: Device, data: Device, fsid: int) -> list[Replacement]:
+    """Return the write that restores the label on one device from the other, if that is needed."""
+    devices = {"meta": meta, "data": data}
+    labels = {role: read_label(device, fsid) for role, device in devices.items()}
+    label = labels["data"] or labels["meta"]
+    return [
+        Replacement(role, LABEL_OFFSET, read_block(device, LABEL_OFFSET), build_label(label, fsid))
+        for role, device in devices.items()
+        if label and not labels[role]
+    ]
 
 
 def new_super_block(old: SuperBlock, report: Report, fields: Mapping[str, Any]) -> SuperBlock:

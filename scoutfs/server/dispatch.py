@@ -9,6 +9,7 @@ import trio
 
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
+from scoutfs.format.load import NetPage
 from scoutfs.format.logs import LogMergeComplete, LogTrees
 from scoutfs.format.members import NetMembers
 from scoutfs.format.net import Command, NetError
@@ -21,6 +22,7 @@ from scoutfs.metadata.free_space import Statfs
 from scoutfs.metadata.shared_trees.items import Declined
 from scoutfs.metadata.snapshot import ROOTS_SIZE, Roots, build_roots
 from scoutfs.network.session import PeerRequest, ServerSession, SessionError
+from scoutfs.server.load_board import LoadBoard
 from scoutfs.server.locks.lock_and_omap import LockAndOmapService
 from scoutfs.server.locks.recall_board import RecallBoard
 from scoutfs.server.requests import VolumeRequests
@@ -35,7 +37,9 @@ WrongSize = Callable[[ServerSession, PeerRequest, str], None]
 Spawn = Callable[..., None]
 """Function that starts an async function with its arguments as a task, like `trio.Nursery.start_soon`."""
 
-_SENT_BY_SERVERS = frozenset({Command.SYNC_LOG_TREES, Command.LOCK_RECOVER, Command.PROGRESS, Command.GRANT_SPACE})
+_SENT_BY_SERVERS = frozenset(
+    {Command.SYNC_LOG_TREES, Command.LOCK_RECOVER, Command.PROGRESS, Command.GRANT_SPACE, Command.REPORT_LOAD}
+)
 
 _ANY_SIZE = object()
 """Marker for a command whose handler checks the payload size itself."""
@@ -77,6 +81,7 @@ class RequestDispatcher:
     volume: handles the commands that read or change the volume
     locks: handles the commands that involve other nodes rather than the volume
     space: handles the requests for free data blocks
+    load: handles the requests for the load of the nodes
     commit_logs: returns the response to COMMIT_LOGS
     statfs: counts the free space
     roots: reads the roots of the committed trees
@@ -91,6 +96,7 @@ class RequestDispatcher:
         volume: VolumeRequests,
         locks: LockAndOmapService,
         space: SpaceService,
+        load: LoadBoard,
         commit_logs: Callable[[int, bytes], Awaitable[bytes]],
         statfs: Callable[[], Awaitable[Statfs]],
         roots: Callable[[], Awaitable[Roots]],
@@ -146,6 +152,8 @@ class RequestDispatcher:
             Command.COMMIT_LOGS: _Route(task(commit_logs), NetCommitLogs),
             Command.WANT_SPACE: _Route(space.want_space, _ANY_SIZE),
             Command.SERVE_SPACE: _Route(space.serve_space, _ANY_SIZE),
+            Command.POLL_LOAD: _Route(load.poll),
+            Command.GET_LOAD: _Route(load.get, NetPage),
             Command.POST_NAMED_RECALLS: _Route(partial(_recalls, board.post), _ANY_SIZE),
             Command.TAKE_NAMED_RECALLS: _Route(partial(_recalls, board.take), _ANY_SIZE),
         }

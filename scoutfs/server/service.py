@@ -34,6 +34,7 @@ from scoutfs.server.fencing.faults import FaultHistory
 from scoutfs.server.fencing.replays import Replays
 from scoutfs.server.generations import advance_generation
 from scoutfs.server.kernel_hosts import record_kernel_host
+from scoutfs.server.load_board import LoadBoard
 from scoutfs.server.locks.lock_and_omap import LockAndOmapService
 from scoutfs.server.membership import MembersHandler
 from scoutfs.server.requests import MERGE_WAIT_DEFAULT_MS, VolumeRequests
@@ -107,10 +108,12 @@ class Service:
         self._space = SpaceService(
             self._space_sessions, statfs, lambda: volume.stable, self._ask_to_commit, self._wake_all
         )
+        self._load = LoadBoard(clients, own_rid, self.connected, trio.current_time)
         self._dispatcher = RequestDispatcher(
             volume=self._requests,
             locks=self._locks,
             space=self._space,
+            load=self._load,
             commit_logs=self._log_commits.commit_logs,
             statfs=statfs,
             roots=roots,
@@ -270,6 +273,8 @@ class Service:
             self._dispatcher.dispatch(self._rids[connection], session, received)
         elif isinstance(received, Response) and received.command is Command.PROGRESS:
             self._recovery.answered(self._rids[connection], received)
+        elif isinstance(received, Response) and received.command is Command.REPORT_LOAD:
+            self._load.answered(self._rids[connection], received.payload)
         elif isinstance(received, Response):
             self._locks.answered(self._rids[connection], received)
             if received.command is Command.LOCK_RECOVER:

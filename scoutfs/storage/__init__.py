@@ -12,7 +12,7 @@ The modules:
     reservations/              fencing through the devices
     questions, confirmations   on-disk queries whether a node is alive, and records that it is dead
     super_writes               superblocks that survive a power cut in the middle of their write
-    key_copies                 the blocks that hold the volume's key
+    key_copies, labels         the blocks that hold the volume's key and its label
     backup                     the second copy of the start of the metadata device
     damaged, overlay           views of damaged volumes, and of changes that a device does not have
 """

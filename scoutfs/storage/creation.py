@@ -36,6 +36,7 @@ from scoutfs.format.superblock import HAS_KEY, INTENT_LOG, ROOT_INO, SuperBlockS
 from scoutfs.storage.backup import erase_backups
 from scoutfs.storage.device import Device
 from scoutfs.storage.key_copies import erase_key_copies, write_key_copies
+from scoutfs.storage.labels import write_label
 from scoutfs.storage.reservations.reservations import FenceRecords, fence_all_nodes
 from scoutfs.storage.volume import QUORUM_OFFSET, SUPER_OFFSET
 
@@ -87,6 +88,7 @@ class NewVolume:
     uses_reservations, has_kernel_hosts, has_intent_log: see `SuperBlock`
     inherits_fences: True if fenced nodes of an earlier volume on the devices may still have writes in flight
     key: the volume's key; None for a volume that the kernel module can mount
+    label: empty for none
     """
 
     fsid: int
@@ -103,6 +105,7 @@ class NewVolume:
     has_intent_log: bool = False
     inherits_fences: bool = False
     key: KeyRecord | None = None
+    label: str = ""
 
     @property
     def quorum_config(self) -> QuorumConfig:
@@ -264,6 +267,8 @@ def write_volume(meta: Device, data: Device, new: NewVolume) -> None:
         meta.write(offset, block)
     if new.key is not None:
         write_key_copies(meta, new.fsid, new.key)
+    write_label(meta, new.fsid, new.label)
+    write_label(data, new.fsid, new.label)
     meta.flush()
     data.write(SUPER_OFFSET, new.super_block(is_meta=False))
     data.flush()

@@ -8,9 +8,9 @@ The modules:
     reading/                       commands that read files from the devices
     mounted/                       commands that send ioctls to a mount
     indexes/                       commands that query the volume-wide indexes
-    archive/, cluster/, fsck/, metrics/, print/, quorum/, status/
+    archive/, cluster/, fsck/, metrics/, print/, quorum/, status/, top/
                                    one command each
-    confirm_dead, counters, key, locks, member, quota, run
+    confirm_dead, counters, key, label, locks, member, quota, run
                                    one smaller command each
     fenced                         the fence daemon
     fence_table, fence_agents      its table of hosts, and the agents that switch them off

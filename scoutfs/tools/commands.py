@@ -35,6 +35,7 @@ GROUPS: Mapping[str, tuple[Subcommand, ...]] = frozendict(
     {
         "Create and change volumes": (
             Subcommand("offline.mkfs", "create a volume on one or two devices"),
+            Subcommand("label", "print the label and the UUID of the volume on a device"),
             Subcommand("key", "rotate the key that authenticates nodes, or manage a key file"),
             Subcommand("mounted.resize_devices", "grow a mounted volume", may_block=True),
             Subcommand(
@@ -94,6 +95,7 @@ GROUPS: Mapping[str, tuple[Subcommand, ...]] = frozendict(
                 "show the quorum slots of a volume, its leader and members; `quorum watch` follows them live",
                 devices="META",
             ),
+            Subcommand("top", "show the load of all nodes, the busiest users and programs, and contended files"),
             Subcommand("metrics", "print or serve Prometheus metrics"),
             Subcommand("counters", "print the statistics counters of a mount"),
             Subcommand("locks", "list the holders and waiters of file locks on all hosts"),
@@ -220,7 +222,7 @@ _EVERYDAY = (
     ("", "quorum", "show the election state; `quorum watch` is live"),
     ("", "df", "show the free space for data and metadata"),
     ("", "locks", "list the holders and waiters of file locks"),
-    ("", "metrics", "print or serve Prometheus metrics"),
+    ("", "top, metrics", "show the load: live, or as Prometheus metrics"),
     ("Manage", "member", "list, add, remove or replace members; pick the leader"),
     ("", "resize-devices", "grow a mounted volume"),
     ("", "quota", "limit users, groups, projects and directory trees"),

@@ -1,4 +1,4 @@
-"""The part of `scoutfs locks` that names the files for whose cluster locks hosts compete.
+"""The part of `scoutfs locks` and `scoutfs top` that names the files for whose cluster locks hosts compete.
 
 A node counts revocations by lock, not by file.  A lock moves when a writer changes an inode under it, so the most
 recently changed inodes are the likely cause.  They are read from the committed trees, which adds no contention.
@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from scoutfs.archive.files.lock_files import FOLDER
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.host.isolated import Isolated
@@ -38,19 +39,50 @@ def contended_locks(control: Path, root: Path) -> list[dict[str, Any]]:
     """
     metrics = json.loads(optional_text(control / "metrics") or "{}")
     locks: list[dict[str, Any]] = metrics.get("locks", {}).get("contended", [])
-    if not locks:
-        return []
-    try:
-        return Isolated(str(root), _with_paths, root, locks).result(time.monotonic() + TIMEOUT)
-    except ScoutfsError as error:
-        return [lock | {"paths": [], "error": str(error)} for lock in locks]
+    return PathSearch(root, locks).result() if locks else []
+
+
+class PathSearch:
+    """A search for the paths of contended locks, which runs in a child process.  Raises ScoutfsError.
+
+    root: the mount point
+    locks: objects with `first_ino`, which is None for the rename lock
+    """
+
+    def __init__(self, root: Path, locks: list[dict[str, Any]]) -> None:
+        self._locks = locks
+        self._child = Isolated(str(root), _with_paths, root, locks)
+        self._deadline = time.monotonic() + TIMEOUT
+
+    @property
+    def has_ended(self) -> bool:
+        """True if `result` would return at once."""
+        return self._child.has_ended or time.monotonic() >= self._deadline
+
+    def result(self) -> list[dict[str, Any]]:
+        """Return the locks, each with its `paths`, or the `error` that hides them.  Call this exactly once."""
+        try:
+            return self._child.result(self._deadline)
+        except ScoutfsError as error:
+            return [lock | {"paths": [], "error": str(error)} for lock in self._locks]
+
+
+def is_of_archiver(lock: dict[str, Any], root: Path) -> bool:
+    """Return True if a result of `PathSearch` has only paths of the archiver's own files."""
+    folder = shown(bytes(root / FOLDER))
+    return bool(lock["paths"]) and all(Path(path).is_relative_to(folder) for path in lock["paths"])
+
+
+def lock_subject(first: int | None) -> str:
+    """Return what the lock with this `first_ino` covers."""
+    return "moving directories" if first is None else f"inodes {first} to {first + LOCK_GROUP - 1}"
 
 
 def contention_lines(locks: list[dict[str, Any]]) -> Iterator[str]:
     """Yield the report on the result of `contended_locks`."""
     for lock in locks:
         first = lock["first_ino"]
-        subject = "moving directories" if first is None else f"inodes {first} to {first + LOCK_GROUP - 1}"
+        subject = lock_subject(first)
         yield f"Hosts contend for the cluster lock for {subject}: {lock['revocations']} revocations in the last minute."
         yield from (f"    {path}" for path in lock["paths"])
         if first is None:

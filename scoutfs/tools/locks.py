@@ -4,12 +4,16 @@ import argparse
 import errno
 import json
 import sys
+import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from scoutfs.archive.files import lock_files
 from scoutfs.errors import ScoutfsError
+from scoutfs.host.isolated import Isolated
 from scoutfs.host.paths import file_type
-from scoutfs.tools.contention import contended_locks, contention_lines
+from scoutfs.ioctl.mounted_volume import MountedVolume
+from scoutfs.tools.contention import TIMEOUT, contended_locks, contention_lines, is_of_archiver
 from scoutfs.tools.json_output import json_line
 from scoutfs.tools.parser import Omitted
 from scoutfs.tools.quorum.control import control_above, reading
@@ -18,6 +22,7 @@ from scoutfs.tools.reading.arguments import Parser, add_json
 _DESCRIPTION = """\
 List the locks of flock(2) and fcntl(2) that programs hold or wait for on all nodes of a volume, with host and PID.
 Then name the files whose cluster locks keep moving between this host and others, which slows their programs down.
+The locks that the archiver holds on its own files are left out, unless --all is given.
 Only root and the owner of the mount may do that.  `scoutfs ino-path -p DIR INO` prints the paths of an inode.
 """
 _WHERE = """\
@@ -33,6 +38,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run the command; return the exit status."""
     status = "0 on success, 1 if the list cannot be read or is incomplete, 64 for a usage error"
     parser = Parser("scoutfs locks", description=_DESCRIPTION, examples=_EXAMPLES, status=status, where=_WHERE)
+    parser.add_argument("-a", "--all", action="store_true", help="also list the locks of the archiver")
     add_json(parser)
     parser.add_mount("directory", "DIR", "any directory on the mount", omitted=Omitted.CURRENT)
     return parser.run(argv, _run)
@@ -47,10 +53,15 @@ def _run(args: argparse.Namespace) -> int:
             text = "the list of locks is private: run the command as root, or as the owner of the mount"
             raise ScoutfsError(f"{args.directory}: {text}", errno.EACCES) from error
         contended = contended_locks(control, directory.parent)
+        fsid = (control / "fsid").read_text().strip()
+    contended = [lock for lock in contended if args.all or not is_of_archiver(lock, directory.parent)]
     report = "" if args.json else "".join(f"{line}\n" for line in contention_lines(contended))
     if found is None:
         print(report, end="")
         raise ScoutfsError(f"{args.directory}: the file locks of this mount are local: run lslocks", errno.ENOLCK)
+    if not args.all and found["locks"]:
+        hidden = _files_of_archiver(directory.parent, fsid)
+        found["locks"] = [lock for lock in found["locks"] if lock["ino"] not in hidden]
     found["locks"].sort(key=lambda lock: (lock["ino"], lock["state"], lock["start"]))
     if args.json:
         print(json_line(found | {"contended": contended}), end="")
@@ -66,3 +77,16 @@ def _run(args: argparse.Namespace) -> int:
         text = "is not responding, so its locks are missing" if mount["host"] else "answers"
         print(f"scoutfs locks: {silent} {text}: run scoutfs status", file=sys.stderr)
     return int(bool(found["missing"]))
+
+
+def _files_of_archiver(root: Path, fsid: str) -> set[int]:
+    """Return the inode numbers of the archiver's lock files; none if they cannot be read, so that no lock is hidden."""
+
+    def find() -> set[int]:
+        with MountedVolume(root) as volume:
+            return set(lock_files.find(volume, root, fsid).values())
+
+    try:
+        return Isolated(str(root), find).result(time.monotonic() + TIMEOUT)
+    except ScoutfsError:
+        return set()

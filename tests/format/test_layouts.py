@@ -282,6 +282,7 @@ def test_constants_have_the_values_of_the_specification() -> None:
         "ALLOC_LIST": 0x8A93AC83,
         "INTENT_LOG": 0x6C1D7E52,
         "KEY": 0x7A4B19E3,
+        "LABEL": 0x4C9D36A5,
         "BACKUP": 0x5B2E91C7,
     }
     assert [command.name for command in sorted(net.Command) if command < 128] == COMMANDS.split()
@@ -305,6 +306,9 @@ def test_constants_have_the_values_of_the_specification() -> None:
         "WANT_SPACE": 184,
         "GRANT_SPACE": 185,
         "SERVE_SPACE": 186,
+        "POLL_LOAD": 200,
+        "GET_LOAD": 201,
+        "REPORT_LOAD": 202,
     }
     assert [int(command) for command in net.Command if command < 128] == list(range(20))
 

@@ -2,6 +2,7 @@
 
 import errno
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 
 from scoutfs.fencing.requests import FenceView
 from scoutfs.mount.control.running_options import RunningOptions
@@ -73,6 +74,7 @@ class FakeMount:
         self.rid = 0xC9E76D255F984B63
         self.metadata_path = "/dev/mapper/m0"
         self.volume_options = FakeVolumeOptions()
+        self.load = SimpleNamespace(totals_text="{}\n", callers_text="{}\n", refresh=self.refresh_metrics)
         self.leaving = False
         self.blocked_requests: list[str] = []
         self.time = 1000.0

@@ -110,12 +110,12 @@ class Hosts:
     def await_leader(self, *members: int, timeout: float = 40.0) -> int:
         """Wait until these members follow one of them, and return its number.
 
-        A follower may have a higher term than its leader, from an election that it has lost.
+        A follower may have a higher term than its leader, from an election that it has lost.  Term 0 means starting.
         """
         roles: list[str] = []
 
         def agree() -> bool:
-            roles[:] = [self.mounts[nr].role for nr in members]
+            roles[:] = [self.mounts[nr].role if self.mounts[nr].term else "starting" for nr in members]
             return sorted(roles) == ["follower"] * (len(members) - 1) + ["leader"]
 
         wait_until(agree, "agreement on a leader", timeout)

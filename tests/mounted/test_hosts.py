@@ -20,7 +20,7 @@ def started(hosts: Hosts, *more: str) -> tuple[list[Mount], Mount]:
 def await_followers(leader: Mount, members: list[Mount]) -> None:
     """Wait until all others follow the leader; a member after a partition may keep a higher term nevertheless."""
     others = [mount for mount in members if mount is not leader]
-    wait_until(lambda: all(mount.role == "follower" for mount in others), "the return of all members")
+    wait_until(lambda: all(mount.term and mount.role == "follower" for mount in others), "the return of all members")
     await_heartbeats(leader, "send", 10)
     assert leader.is_leader
     assert [mount.role for mount in others] == ["follower"] * len(others)

@@ -19,7 +19,9 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families
 from scoutfs import cli
 from scoutfs.errors import ScoutfsError
 from scoutfs.host.isolated import NoAnswer
-from scoutfs.storage.volume import SUPER_OFFSET
+from scoutfs.storage.backup import Backup
+from scoutfs.storage.device import Device
+from scoutfs.storage.volume import SUPER_OFFSET, read_super_block
 from scoutfs.tools.cluster.storage import StorageFault, can_hang
 from tests.budget import only_soak
 from tests.mounted.archive.site import Site
@@ -272,3 +274,18 @@ def test_an_erased_superblock_of_the_data_device_is_a_problem(cluster: Cluster):
             return status == 1 and "cannot mount the volume again" in json.dumps(view["problems"])
 
         wait_until(is_noticed, "the problem", 60)
+
+
+def test_a_superblock_without_a_backup_degrades_the_volume(cluster: Cluster):
+    volume = cluster.volume(1, loop=False)
+    mount = cluster.mount(volume, 0, "wait=30")
+    assert look(cluster, mount.directory)[0] == 0
+    with Device.open(volume.device) as device:
+        backup = Backup.find(device, read_super_block(device).fsid)
+    assert backup
+    with open(volume.device, "r+b") as image:
+        # The server writes the second page again only when a node joins or leaves.
+        os.pwrite(image.fileno(), bytes(4096), backup.offset + 65536)
+        os.fsync(image.fileno())
+    status, view = look(cluster, mount.directory)
+    assert (status, ["has no backup" in problem["text"] for problem in view["problems"]]) == (1, [True])

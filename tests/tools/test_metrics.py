@@ -39,6 +39,7 @@ METRICS: dict[str, Any] = {
     "counters": {"quorum_elected": 3},
     "fenced": {"count": 1, "last": None, "lock_holders": [{"pid": 7, "command": "sqlite3"}]},
     "locks": {"held": 7, "grants": 9, "revocations": 2},
+    "load": {"read_bytes": 11, "written_bytes": 12, "mount_secs": 1.25, "member_secs": 0.5},
     "stall": {"hanging_secs": 0.5, "failing_secs": 0.0},
     "waits": {"lock_secs": 12, "transaction_secs": 0},
     "cluster": {
@@ -110,6 +111,8 @@ def test_the_text_is_valid_openmetrics(complete: Families) -> None:
     assert values["scoutfs_request_duration_seconds_sum", None] == 9.5
     assert values["scoutfs_event_loop_longest_stall_seconds", None] == 1.5
     assert values["scoutfs_free_bytes", "metadata"] == 65536
+    moved = {s.labels["direction"]: s.value for m in parsed for s in m.samples if s.name == "scoutfs_io_bytes_total"}
+    assert moved == {"read": 11, "write": 12}
     assert values["scoutfs_last_commit_timestamp_seconds", None] == 990
     assert (values["scoutfs_quorum_slots", None], values["scoutfs_quorum_members", None]) == (1, 0)
     assert values["scoutfs_quorum_late_heartbeats_total", None] == 5

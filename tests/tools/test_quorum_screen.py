@@ -18,7 +18,7 @@ from scoutfs.storage.creation import NewVolume
 from scoutfs.tools.quorum.as_json import snapshot_fields
 from scoutfs.tools.quorum.live import FenceRequest, LiveCluster, LiveNode
 from scoutfs.tools.quorum.report import Table
-from scoutfs.tools.quorum.screen import parts, plain_text
+from scoutfs.tools.quorum.screen import screen
 from scoutfs.tools.quorum.terminal import rich_text
 from tests.quorum.machine import FSID, block_with
 
@@ -47,8 +47,12 @@ def latest(views: list[LiveNode]) -> tuple[LiveNode, ...]:
     return tuple(view for _, view in sorted({view.slot: view for view in views}.items()))
 
 
+def plain_text(snapshot: LiveCluster) -> str:
+    return screen(snapshot).text()
+
+
 def tables(snapshot: LiveCluster) -> list[Table]:
-    return [part for part in parts(snapshot) if isinstance(part, Table)]
+    return [part for part in screen(snapshot).parts if isinstance(part, Table)]
 
 
 def volume() -> Overview:
@@ -185,7 +189,7 @@ def test_a_small_terminal_shows_problems_slots_and_the_leader() -> None:
     views = tuple(replace(view, notes=(waiting,)) for view in latest(recorded_views()[:1]))
     snapshot = LiveCluster("/mnt", NOW, volume(), views, ("/mnt/b: no response for 1.0 s",))
     output = io.StringIO()
-    console.Console(file=output, width=80).print(rich_text(snapshot))
+    console.Console(file=output, width=80).print(rich_text(screen(snapshot)))
     lines = output.getvalue().splitlines()[:24]
     assert lines[0].rstrip().endswith("(q ends)")
     assert lines[2] == "Problem:  /mnt/b: no response for 1.0 s"
@@ -236,7 +240,9 @@ def test_colours() -> None:
     hostile = leader(path="[red]/mnt[/red] \x1b[31m", notes=("[bold]x",))
     snapshot = LiveCluster("/dev/m0", NOW, volume(), (hostile,), ("broken",))
     output = io.StringIO()
-    console.Console(file=output, width=300, force_terminal=True, color_system="standard").print(rich_text(snapshot))
+    console.Console(file=output, width=300, force_terminal=True, color_system="standard").print(
+        rich_text(screen(snapshot))
+    )
     text = output.getvalue()
     # Text from a mount is not parsed as markup or control characters.
     assert "[red]/mnt[/red] ?[31m" in text

@@ -30,8 +30,6 @@ async def _answer(filesystem: Any, opcode: int, ino: int, body: bytes) -> bytes:
     match opcode:
         case op.LOOKUP:
             return _entry_out(await filesystem.lookup(ino, body[:-1], None))
-        case op.GETATTR:
-            return bytes(16) + _attr(await filesystem.getattr(ino, None))
         case op.SETATTR:
             fields = SimpleNamespace(**{f"update_{name}": bool(body[0] & bit) for name, bit in op.FATTR.items()})
             return bytes(16) + _attr(await filesystem.setattr(ino, None, fields, None, None))

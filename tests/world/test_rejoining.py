@@ -67,6 +67,17 @@ def test_frozen_leader_is_replaced_and_rejoins_as_a_member(world: World) -> None
 
 
 @simulated
+def test_the_status_of_a_member_answers_throughout_its_rejoin(world: World) -> None:
+    host = world.start(3)[1]
+    slot = host.control("quorum/status").splitlines()[0]
+    rid = fence(world, host)
+    while host.rid == rid or "last_recv" not in host.control("quorum/status"):
+        lines = host.control("quorum/status").splitlines()
+        assert (lines[:1], lines[4:5], host.control("quorum/is_leader")) == ([slot], ["role 0 (follower)"], "0")
+        world.sleep(0.05 if host.rid == rid else 0.004)
+
+
+@simulated
 def test_a_fence_adds_no_work_to_each_turn_of_the_event_loop(world: World) -> None:
     _, host, _ = world.start(3)
     with mock.patch("trio.lowlevel.add_instrument") as add_instrument:

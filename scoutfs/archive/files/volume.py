@@ -199,7 +199,7 @@ class ArchivedVolume(MountedVolume):
                 if kind == fcntl.F_UNLCK:
                     continue
                 if start not in part:
-                    text = f"another program has locked {self.name}/{FOLDER}/{name}: see scoutfs locks DIR"
+                    text = f"another program has locked {self.name}/{FOLDER}/{name}: see scoutfs locks -a DIR"
                     raise ScoutfsError(text, errno.EBUSY)
                 found.add(start)
                 unsearched += filter(None, [range(part.start, start), range(start + 1, part.stop)])

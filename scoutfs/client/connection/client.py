@@ -39,6 +39,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.leases import LENGTH
 from scoutfs.format.block import FormatError
 from scoutfs.format.faults import Stall
+from scoutfs.format.load import PagedDocument
 from scoutfs.format.net import EXTENSIONS, TOO_OLD, Command, Greeting, GreetingFlag, is_too_old
 from scoutfs.format.payloads import NetLease, NetRid, NetStall
 from scoutfs.format.quorum import SlotAddress
@@ -144,6 +145,8 @@ class Client:
         """Rid of the node that runs the connected server."""
         self.failing_for: Callable[[], float] = lambda: 0.0
         """Function that returns for how many seconds a fault on this node has been causing writes to fail."""
+        self.load_pages = PagedDocument(dict)
+        """The report on this node's load, for the server."""
         self._requests = PendingRequests(self._session, self._wake, self._aborted)
         self._usable = trio.Event()
         self.tried = trio.Event()
@@ -639,13 +642,20 @@ class Client:
                 self._requests.deliver(received)
                 self.file_locks.acknowledged(received.id)
         elif isinstance(received, PeerRequest):
-            payload = self._stall() if received.command is Command.PROGRESS else self.conversation.asked(received)
-            if payload is not None:
+            if (payload := self._response_to(received)) is not None:
                 self._session.respond(received, payload)
                 connection.wake()
         elif received is not None and not self._requests.deliver(received):
             self.conversation.answered(received)
         return None
+
+    def _response_to(self, request: PeerRequest) -> bytes | None:
+        """Return the response to a request of the server, or None if it is sent later."""
+        if request.command is Command.PROGRESS:
+            return self._stall()
+        if request.command is Command.REPORT_LOAD:
+            return self.load_pages.answer(request.payload)
+        return self.conversation.asked(request)
 
     def _stall(self) -> bytes:
         """Return the response to PROGRESS: how long this node's I/O has been hanging or failing."""

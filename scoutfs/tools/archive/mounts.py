@@ -106,7 +106,7 @@ def opened(path: str, *, needs_archive: bool = True, even_if_leaving: bool = Fal
 
     def on_wait() -> None:
         if sys.stderr.isatty():
-            print("scoutfs: archive: waiting for other work on the archive; see scoutfs locks DIR", file=sys.stderr)
+            print("scoutfs: archive: waiting for other work on the archive; see scoutfs locks -a DIR", file=sys.stderr)
 
     as_root()
     root = mount_point(path)

@@ -220,6 +220,7 @@ _COUNTERS = (
         "quorum_send_request",
         "Vote requests that this node has sent.",
     ),
+    ("scoutfs_lock_waits", "lock_wait", "Times that a request had to wait for a cluster lock."),
     ("scoutfs_network_receive_bytes", "net_recv_bytes", "Bytes received from servers and clients."),
     ("scoutfs_network_transmit_bytes", "net_send_bytes", "Bytes sent to servers and clients."),
 )
@@ -246,6 +247,13 @@ def _add_requests(found: Families, mount: LocalNodeState, labels: Mapping[str, s
     stall = mount.number("event_loop", "longest_stall_secs")
     text = "Longest time in the last 2 to 4 minutes for which the mount process was too busy to read new requests."
     found.gauge("scoutfs_event_loop_longest_stall_seconds", text, labels, stall)
+    for name, direction in ("read_bytes", "read"), ("written_bytes", "write"):
+        text = "File data that the node has read for the kernel, or has taken from it to write."
+        found.counter("scoutfs_io_bytes", text, {**labels, "direction": direction}, mount.number("load", name))
+    for process in ("mount", "member"):
+        text = "Processor time of the mount process, and of the member process with the server."
+        seconds = mount.number("load", f"{process}_secs")
+        found.counter("scoutfs_cpu_seconds", text, {**labels, "process": process}, seconds)
     for reason in ("damage", "internal"):
         text = "Requests that failed because of volume damage or internal errors."
         found.counter("scoutfs_request_errors", text, {**labels, "reason": reason}, mount.number("errors", reason))

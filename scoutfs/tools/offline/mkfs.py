@@ -14,6 +14,7 @@ from typing import Any
 
 from scoutfs.errors import BadValue, ScoutfsError, UsageError
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE
+from scoutfs.format.label import LABEL_MAX, label_fault
 from scoutfs.format.superblock import FORMAT_VERSION_MAX
 from scoutfs.host.amounts import parse_count, parse_number, parse_size
 from scoutfs.host.sizes import size_text
@@ -172,6 +173,8 @@ def _parser(program: str) -> CommandParser:
     add("-z", "--data-alloc-zone-blocks", dest="zone_blocks", metavar="NR", type=blocks, default=0, help=text)
     text = "format version (default %(default)s); -V without other arguments is --version"
     add("-V", "--format-version", metavar="1|2", type=parse_format_version, default=FORMAT_VERSION_MAX, help=text)
+    text = f"name of the volume for LABEL= in /etc/fstab, at most {LABEL_MAX} bytes"
+    add("-L", "--label", metavar="NAME", type=_label, default="", help=text)
     add("--root-owner", metavar="UID:GID", type=_owner, help="owner of the root directory (default 0:0)")
     text = "reservations: built in, by the persistent reservations of SCSI or NVMe devices; daemon: by scoutfs-fenced"
     text += "; auto (default): reservations if they work"
@@ -184,6 +187,12 @@ def _parser(program: str) -> CommandParser:
     add("-q", "--quiet", action="store_true", help="print only errors and warnings")
     add("--json", action="store_true", help="print the result as JSON")
     return parser
+
+
+def _label(value: str) -> str:
+    if value and (fault := label_fault(value)):
+        raise BadValue(fault)
+    return value
 
 
 def _owner(value: str) -> tuple[int, int]:
@@ -266,6 +275,7 @@ def _make(request: _Request, io: SystemIO, environment: Mapping[str, str]) -> No
             request.has_intent_log,
             inherits_fences=stays_reserved(whole),
             key=None if request.kernel_hosts else new_record(1),
+            label=request.label,
         )
         write_volume(meta, data, new)
         if request.force:
@@ -435,6 +445,7 @@ def _summary(new: NewVolume, meta: Device, data: Device) -> str:
             f"  data device path:       {data.path}{where}",
             f"  fsid:                   {new.fsid:x}",
             f"  uuid:                   {uuid.UUID(bytes=new.uuid)}",
+            *([f"  label:                  {new.label}"] if new.label else []),
             f"  format version:         {new.fmt_vers}",
             *(["  intent log:             on"] if new.has_intent_log else []),
             f"  64 KiB metadata blocks: {_blocks(new.meta_blocks, LARGE_BLOCK_SIZE)}",
@@ -456,6 +467,7 @@ def _as_json(new: NewVolume, meta: Device, data: Device) -> dict[str, Any]:
         "data_start": data.start,
         "fsid": json_id(new.fsid),
         "uuid": str(uuid.UUID(bytes=new.uuid)),
+        "label": new.label or None,
         "format_version": new.fmt_vers,
         "total_meta_blocks": new.meta_blocks,
         "total_data_blocks": new.data_blocks,

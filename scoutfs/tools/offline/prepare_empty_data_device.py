@@ -14,6 +14,7 @@ from scoutfs.host.sizes import size_text
 from scoutfs.repair.transaction import counted
 from scoutfs.storage import Device, SystemIO
 from scoutfs.storage.identity import intact_super_block, metadata_fsid
+from scoutfs.storage.labels import read_label, write_label
 from scoutfs.storage.reservations.reservation_rules import Reserved
 from scoutfs.storage.reservations.reservations import FenceRecords, is_image, require_reservations
 from scoutfs.storage.super_writes import write_super_block
@@ -99,6 +100,7 @@ def _prepare(request: argparse.Namespace, io: SystemIO, is_dead: IsDead) -> None
                 if super_block.uses_reservations and not is_image(meta):
                     _prepare_fencing(meta, data, super_block.fsid)
                 if not request.check:
+                    write_label(data, super_block.fsid, read_label(meta, super_block.fsid))
                     data.write(SUPER_OFFSET, _data_super(super_block), durable=True)
                     _outdate_old_device(meta, data, super_block)
                     print(_summary(meta, data, super_block))

@@ -1,6 +1,6 @@
-"""The screen layout of `scoutfs quorum watch`, which turns a snapshot into tables and lines of text. Pure."""
+"""Screens of tables and lines of text, and the layout of that of `scoutfs quorum watch`. Pure."""
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import datetime
 
 from scoutfs.format.message import MessageType
@@ -12,18 +12,41 @@ _NONE = "-"
 _NANOSECONDS = 1_000_000_000
 
 
-def title(snapshot: LiveCluster) -> str:
-    """Return the screen's title line, which names the target and the time of the snapshot."""
-    now = datetime.fromtimestamp(snapshot.time // _NANOSECONDS).astimezone().isoformat(sep=" ")
-    return _printable(f"ScoutFS quorum of {snapshot.target} at {now}")
+@dataclass(frozen=True, slots=True)
+class Screen:
+    """A title, and sections that are each a table or a list of lines.  `screen_of` builds one."""
+
+    title: str
+    parts: list[Table | list[str]]
+
+    def text(self) -> str:
+        """Return the screen as plain text, with an empty line after each part."""
+        found = [[self.title], *(plain_lines(part) if isinstance(part, Table) else part for part in self.parts)]
+        return "".join("\n".join(part) + "\n\n" for part in found)
 
 
-def parts(snapshot: LiveCluster) -> list[Table | list[str]]:
-    """Return the non-empty sections of the screen, each a table or a list of lines.
+def screen_of(title: str, *parts: Table | list[str]) -> Screen:
+    """Return a screen with those parts that are not empty, and without control characters."""
+    shown = [
+        _printable_table(part) if isinstance(part, Table) else [_printable(line) for line in part]
+        for part in parts
+        if (part.rows if isinstance(part, Table) else part)
+    ]
+    return Screen(_printable(title), shown)
+
+
+def title_of(subject: str, time: int) -> str:
+    """Return the title of a screen that shows `subject` at a time in nanoseconds since the epoch."""
+    return f"{subject} at {datetime.fromtimestamp(time // _NANOSECONDS).astimezone().isoformat(sep=' ')}"
+
+
+def screen(snapshot: LiveCluster) -> Screen:
+    """Return the screen of a snapshot.
 
     The most urgent come first, because a small terminal cuts off the rest.  Rows are styled by role or state.
     """
-    found = (
+    return screen_of(
+        title_of(f"ScoutFS quorum of {snapshot.target}", snapshot.time),
         [f"Problem:  {problem}" for problem in _problems(snapshot)],
         _fence_table(snapshot),
         _slot_table(snapshot),
@@ -33,17 +56,6 @@ def parts(snapshot: LiveCluster) -> list[Table | list[str]]:
         _recorded_table(snapshot),
         _message_table(snapshot),
     )
-    return [
-        _printable_table(part) if isinstance(part, Table) else [_printable(line) for line in part]
-        for part in found
-        if (part.rows if isinstance(part, Table) else part)
-    ]
-
-
-def plain_text(snapshot: LiveCluster) -> str:
-    """Return the whole snapshot as plain text, with an empty line after each part."""
-    found = [[title(snapshot)], *(plain_lines(part) if isinstance(part, Table) else part for part in parts(snapshot))]
-    return "".join("\n".join(part) + "\n\n" for part in found)
 
 
 def _problems(snapshot: LiveCluster) -> list[str]:

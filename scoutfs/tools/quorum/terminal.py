@@ -1,4 +1,4 @@
-"""The displays of `scoutfs quorum watch`: full-screen, plain text, or JSON."""
+"""The full-screen display and the keyboard of `scoutfs quorum watch` and `scoutfs top`."""
 
 import os
 import select
@@ -15,13 +15,8 @@ lazy import rich.live
 lazy import rich.table
 lazy import rich.text
 
-from scoutfs.tools.json_output import json_line
-from scoutfs.tools.quorum.as_json import snapshot_fields
-from scoutfs.tools.quorum.live import LiveCluster
 from scoutfs.tools.quorum.report import Table
-from scoutfs.tools.quorum.screen import parts, plain_text, title
-
-Show = Callable[[LiveCluster], None]
+from scoutfs.tools.quorum.screen import Screen
 
 _STYLES: Mapping[str, str] = frozendict(
     {
@@ -35,33 +30,23 @@ _STYLES: Mapping[str, str] = frozendict(
         "Problem": "red",
     }
 )
+_WITHOUT_SCREEN = ("dumb", "unknown", "")
+"""Values of TERM for terminals without cursor movement."""
 _KEYS_MAX = 100
 _SIGNALLED = 128
 """The number that is added to a signal number to form an exit status, as shells do."""
 
 
-@contextmanager
-def json_lines() -> Iterator[Show]:
-    """Print each snapshot as one line of JSON."""
-    yield lambda snapshot: print(json_line(snapshot_fields(snapshot)), end="", flush=True)
+def has_screen() -> bool:
+    """Return True if standard output is a terminal that can move its cursor."""
+    return sys.stdout.isatty() and os.environ.get("TERM", "dumb") not in _WITHOUT_SCREEN
 
 
 @contextmanager
-def plain() -> Iterator[Show]:
-    """Print each snapshot as plain text."""
-
-    def show(snapshot: LiveCluster) -> None:
-        sys.stdout.write(plain_text(snapshot))
-        sys.stdout.flush()
-
-    yield show
-
-
-@contextmanager
-def full_screen() -> Iterator[Show]:
-    """Show snapshots on the terminal's alternate screen."""
+def full_screen() -> Iterator[Callable[[Screen], None]]:
+    """Show screens on the terminal's alternate screen."""
     with rich.live.Live(screen=True, auto_refresh=False) as live:
-        yield lambda snapshot: live.update(rich_text(snapshot), refresh=True)
+        yield lambda screen: live.update(rich_text(screen), refresh=True)
 
 
 @contextmanager
@@ -122,10 +107,10 @@ def _exit_on_sigterm() -> Iterator[None]:
         signal.signal(signal.SIGTERM, before)
 
 
-def rich_text(snapshot: LiveCluster) -> rich.console.Group:
-    """Render a snapshot like `plain_text`, but in color for a `rich` console."""
-    shown_parts: list[rich.console.RenderableType] = [rich.text.Text(f"{title(snapshot)}  (q ends)", style="bold")]
-    for table in parts(snapshot):
+def rich_text(screen: Screen) -> rich.console.Group:
+    """Render a screen like `Screen.text`, but in color for a `rich` console."""
+    shown_parts: list[rich.console.RenderableType] = [rich.text.Text(f"{screen.title}  (q ends)", style="bold")]
+    for table in screen.parts:
         shown_parts.append(rich.text.Text())
         if not isinstance(table, Table):
             shown_parts += [rich.text.Text(line, style=_STYLES.get(line.partition(":")[0], "")) for line in table]

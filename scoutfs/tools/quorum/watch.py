@@ -2,22 +2,23 @@
 
 import argparse
 import os
-import sys
 import time
-from collections.abc import Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 
 from scoutfs.host.amounts import parse_seconds
+from scoutfs.tools.json_output import json_line
 from scoutfs.tools.parser import CommandParser, Omitted
 from scoutfs.tools.quorum import terminal
+from scoutfs.tools.quorum.as_json import snapshot_fields
+from scoutfs.tools.quorum.live import LiveCluster
+from scoutfs.tools.quorum.screen import screen
 from scoutfs.tools.quorum.watcher import Watcher
 
 INTERVAL_MIN = 0.1
 """Minimum polling interval in seconds."""
 INTERVAL_MAX = 3600
-_WITHOUT_SCREEN = ("dumb", "unknown", "")
-"""Values of TERM for terminals without cursor movement."""
 
 _DESCRIPTION = """\
 Show the live state of the quorum of a volume: slots, roles, terms, votes, the age of the last message in each
@@ -42,14 +43,10 @@ def main(argv: Sequence[str]) -> int:
     """Run the command; return the exit status. Raises ScoutfsError if the target cannot be read."""
     args = _parser().parse(argv)
     watcher = Watcher(args.target)
-    display, is_full_screen = _display(args)
     try:
         begun = time.monotonic()
         snapshot = watcher.first()
-        with (
-            terminal.keyboard() if is_full_screen else nullcontext(terminal.sleep_only) as ends_within,
-            display as show,
-        ):
+        with _display(args) as (show, ends_within):
             show(snapshot)
             while not args.once and not ends_within(max(0.0, begun + args.interval - time.monotonic())):
                 begun = time.monotonic()
@@ -78,11 +75,15 @@ def _parser() -> CommandParser:
     return parser
 
 
-def _display(args: argparse.Namespace) -> tuple[AbstractContextManager[terminal.Show], bool]:
-    """Choose the display for the options and the terminal.  Return (display, is_full_screen)."""
-    if args.json:
-        return terminal.json_lines(), False
-    plain = args.no_color or os.environ.get("NO_COLOR") or os.environ.get("TERM", "dumb") in _WITHOUT_SCREEN
-    if args.once or plain or not sys.stdout.isatty():
-        return terminal.plain(), False
-    return terminal.full_screen(), True
+@contextmanager
+def _display(args: argparse.Namespace) -> Iterator[tuple[Callable[[LiveCluster], None], Callable[[float], bool]]]:
+    """Yield a function that shows a snapshot, and one that waits like that of `terminal.keyboard`."""
+
+    def print_snapshot(snapshot: LiveCluster) -> None:
+        print(json_line(snapshot_fields(snapshot)) if args.json else screen(snapshot).text(), end="", flush=True)
+
+    if args.json or args.once or args.no_color or os.environ.get("NO_COLOR") or not terminal.has_screen():
+        yield print_snapshot, terminal.sleep_only
+        return
+    with terminal.keyboard() as ends_within, terminal.full_screen() as show:
+        yield lambda snapshot: show(screen(snapshot)), ends_within

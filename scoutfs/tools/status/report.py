@@ -31,6 +31,11 @@ RECENT_FENCE = 3600.0
 The time is limited because a node without a quorum slot may have been shut down on purpose.
 """
 
+_NO_BACKUP = (
+    "the superblock has no backup, because the metadata is too small or too full for one: free or grow the metadata;"
+    " the leader tries again whenever a node mounts or unmounts"
+)
+
 
 class ProblemSeverity(IntEnum):
     """The severity of a problem.  The worst one becomes the exit status of `scoutfs status`."""
@@ -183,6 +188,8 @@ def judge(
     ]
     if volume is not None and volume.damage:
         problems.append(Problem(ProblemSeverity.DEGRADED, f"{volume.damage}: run 'fsck.scoutfs DEVICES'"))
+    if volume is not None and volume.lacks_backup:
+        problems.append(Problem(ProblemSeverity.DEGRADED, _NO_BACKUP))
     if failure is not None:
         problems.append(failure)
     notes = (*notes, *_unchecked(volume, mounts))

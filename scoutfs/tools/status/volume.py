@@ -11,6 +11,7 @@ from scoutfs.metadata.free_space import Statfs, count_free
 from scoutfs.metadata.log_trees import read_log_trees, read_merge_seq
 from scoutfs.metadata.mounts import node_addresses
 from scoutfs.quorum.overview import Overview
+from scoutfs.storage.backup import Backup
 from scoutfs.storage.device import Device
 from scoutfs.storage.volume import Volume, VolumeError, read_super_block
 from scoutfs.tools.offline.super_blocks import data_part
@@ -19,6 +20,7 @@ from scoutfs.tools.quorum.volume import read_overview
 _NO_RID = 0
 _ATTEMPTS = 20
 """Maximum attempts to read the trees.  On a mounted volume, their blocks can be reused while they are being read."""
+_BACKUP_ATTEMPTS = 3
 _SUPER_ATTEMPTS = 2
 """Attempts to read both superblocks, which the leader can change in between."""
 
@@ -49,6 +51,7 @@ class VolumeState:
     has_intent_log, has_kernel_hosts: see `SuperBlock`; False if only the quorum was read
     is_single_device: True if the data follows the metadata on the same device
     lacks_key, admits_module: True if the superblock was read, and says so
+    lacks_backup: True if the leader has found no room for a backup of the superblock
     """
 
     path: str
@@ -61,6 +64,7 @@ class VolumeState:
     is_single_device: bool = False
     lacks_key: bool = False
     admits_module: bool = False
+    lacks_backup: bool = False
 
 
 def identify(path: str) -> tuple[int, bool]:
@@ -108,10 +112,11 @@ def read_volume(path: str) -> VolumeState:
         super_block = read_super_block(device)
         trees = None
         damage = ""
-        is_single = False
+        is_single = lacks_backup = False
         try:
             trees = _read_trees(device)
             is_single = data_part(device, super_block) is not None
+            lacks_backup = _keeps_backup(quorum, trees) and not _has_backup(device, super_block)
         except ScoutfsError as error:
             damage = str(error)
     fencer = LocalFencer(fsid=quorum.fsid, own_rid=_NO_RID)
@@ -130,7 +135,21 @@ def read_volume(path: str) -> VolumeState:
         is_single,
         lacks_key=not super_block.has_key,
         admits_module=super_block.admits_module(is_single_device=is_single),
+        lacks_backup=lacks_backup,
     )
+
+
+def _keeps_backup(quorum: Overview, trees: Trees) -> bool:
+    """Return True if the leader runs in user space and has recorded its own node, which also makes a backup."""
+    if quorum.server is None or quorum.server.rid not in trees.clients:
+        return False
+    return any(view.slot == quorum.server.slot and view.block and not view.block.is_of_module for view in quorum.slots)
+
+
+def _has_backup(device: Device, super_block: SuperBlock) -> bool:
+    # Each commit rewrites the backup, which can tear a read.
+    total = super_block.total_meta_blocks
+    return any(Backup.find(device, super_block.fsid, total_blocks=total) for _ in range(_BACKUP_ATTEMPTS))
 
 
 def _read_trees(device: Device) -> Trees:

@@ -12,6 +12,7 @@ import pytest
 import trio
 import trio.testing
 
+from scoutfs.files.attributes import NewAttributes
 from scoutfs.mount.control.relay import REPLY_MAX
 from scoutfs.mount.control.tree import FIRST_INO, WRITE_MAX, ControlTree, Directory, File
 from scoutfs.mount.fuse.protocol import Request
@@ -104,7 +105,7 @@ async def test_many_requests_do_not_queue_ahead_of_another_user_or_file(uid: int
 
         async def ask(uid: int, ino: int) -> None:
             with suppress(FileNotFoundError):
-                await mount.handlers.getattr(ino, Request(uid=uid))
+                await mount.handlers.setattr(ino, NewAttributes(), None, Request(uid=uid))
             answered.append(ino)
 
         async with trio.open_nursery() as nursery:
@@ -185,3 +186,5 @@ async def test_the_directory_itself_is_found_without_pyfuse3():
     mount.handlers.relay.ask = None
     assert (await mount.operations.lookup(1, b".scoutfs", ROOT)).st_ino == FIRST_INO
     assert (await mount.operations.getattr(FIRST_INO, ROOT)).st_nlink == 2
+    small, _ = mount.tree.lookup(FIRST_INO, b"small")
+    assert (await mount.operations.getattr(small, ROOT)).st_size == len(b"small\n")

@@ -23,6 +23,8 @@ OURS = {
     "control",
     "errors",
     "key_ids",
+    "load",
+    "load_by_caller",
     "locks",
     "log",
     "metrics",
@@ -32,7 +34,7 @@ OURS = {
     "waiting",
 }
 OUR_OPTIONS = {"mount_options/evict_timeout_ms": b"30000", "mount_options/metadata_cache_mb": b"0"}
-PRIVATE = {"errors", "locks", "log", "requests"}
+PRIVATE = {"errors", "load_by_caller", "locks", "log", "requests"}
 """Files that show names of files, which other users may not be allowed to see."""
 
 

@@ -475,6 +475,7 @@ def test_json(capsys):
         "total_data_blocks": 16777216,
         "data_alloc_zone_blocks": 0,
         "fencing": "daemon",
+        "label": None,
         "kernel_hosts": False,
         "intent_log": True,
         "quorum_config_version": 1,
