@@ -40,8 +40,9 @@ def read_key(path: str) -> ArchiveKey:
 
 def save_key(path: str, key: ArchiveKey) -> None:
     """Write a recovery key durably, unless an interrupted `init` has done so.  Raises ScoutfsError and OSError."""
-    if not (os.path.isfile(path) and Path(path).read_bytes()[:_TEXT_MAX] == key.build().encode()):
-        _write_new(path, [key.build().encode()])
+    text = key.build().encode()
+    if not (os.path.isfile(path) and os.path.getsize(path) == len(text) and Path(path).read_bytes() == text):
+        _write_new(path, [text])
     with open(path, "rb") as file:
         os.fsync(file)
     sync_directory(Path(path).resolve().parent)

@@ -40,7 +40,7 @@ def add_moment(parser: argparse.ArgumentParser) -> None:
 
 def restore_volume(args: argparse.Namespace) -> int:
     """Run `scoutfs archive restore` and return the exit status."""
-    key = keys.read_key(args.recovery_key) if args.recovery_key else None
+    key = None if args.recovery_key is None else keys.read_key(args.recovery_key)
     with opened(args.mount, needs_archive=False) as volume:
         work = partial(restore.restore, volume, args.target, args.endpoint_url, args.at, merge=args.merge, key=key)
         status = _make_files(args, volume.name, work)
