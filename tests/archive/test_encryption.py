@@ -142,6 +142,7 @@ def test_a_target_cannot_deny_the_encryption(site: Encrypted):
     site.lose_key()
     with pytest.raises(TargetError, match="lost the key"):
         site.restore(site.volume, None, merge=True)
+    assert not site.volume.note("restore"), "no restore was begun from the plain catalog"
 
 
 def test_nothing_is_written_without_the_key_which_the_recovery_key_puts_back(site: Encrypted):
