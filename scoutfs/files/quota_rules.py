@@ -6,11 +6,13 @@ from collections.abc import Iterator
 from functools import lru_cache
 from typing import NamedTuple
 
+from scoutfs.errors import BadValue
 from scoutfs.files.errors import Refused
 from scoutfs.files.items import NUMBER_MAX, Items, damaged, key_of
 from scoutfs.format.block import build
 from scoutfs.format.keys import QUOTA_RULE_TYPE, Zone
 from scoutfs.format.quota import QuotaNameFlag, QuotaOp, QuotaRule, QuotaRuleFlag, QuotaSource
+from scoutfs.host.amounts import parse_count, parse_size
 
 RULES_CACHED = 1 << 15
 """Number of rules for which decoding is cached.  A change of one rule makes every node read all of them again."""
@@ -110,7 +112,7 @@ _NUMBER = "([0-9]{1,20})"
 
 _NAME = rf"{_NUMBER}\s*,\s*([LPUG])\s*,\s*([S-])"
 
-_LINE = re.compile(rf"\s*{_NUMBER}\s+{_NAME}\s+{_NAME}\s+{_NAME}\s+([ID])\s+{_NUMBER}\s+([C-])\s*", re.ASCII)
+_LINE = re.compile(rf"\s*{_NUMBER}\s+{_NAME}\s+{_NAME}\s+{_NAME}\s+([ID])\s+(\S.*?)\s+([C-])\s*", re.ASCII)
 
 _PRIO_MAX = 255
 
@@ -129,17 +131,21 @@ def parse_rule(text: str) -> Rule:
         raise Refused(
             f"'{text.strip()}' is not a quota rule: the format is {FORM}, as in '7 13,L,- 15,L,- 17,L,- I 33 -'"
         )
-    prio, *fields, op, limit, flags = match.groups()
+    prio, *fields, op, amount, flags = match.groups()
+    try:
+        limit = parse_size(amount) if (op, flags) == ("D", "-") else parse_count(amount)
+    except BadValue as error:
+        raise Refused(f"'{text.strip()}' is not a quota rule: {error}") from None
     first, second, third = (
         RuleName(int(fields[at]), _SOURCES[fields[at + 1]], fields[at + 2] == "S") for at in (0, 3, 6)
     )
-    if int(prio) > _PRIO_MAX or max(first.value, second.value, third.value, int(limit)) > NUMBER_MAX:
+    if int(prio) > _PRIO_MAX or max(first.value, second.value, third.value) > NUMBER_MAX:
         raise Refused(f"'{text.strip()}': the maximum priority is {_PRIO_MAX}, other numbers have 64 bits")
     return Rule(
         int(prio),
         (first, second, third),
         _OPS[op],
-        int(limit),
+        limit,
         QuotaRuleFlag.TOTL_COUNT if flags == "C" else QuotaRuleFlag(0),
     )
 

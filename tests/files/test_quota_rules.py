@@ -51,6 +51,20 @@ def test_recorded_rules(text):
     assert parse_rule("\t" + text.replace(" ", "  \t").replace(",", " ,\n")) == RECORDED[text]
 
 
+@pytest.mark.parametrize(
+    ("end", "limit"),
+    [
+        ("D 10g -", 10 << 30),
+        ("D 1.5 GiB -", 3 << 29),
+        ("I 2M -", 2_000_000),
+        ("D 1K C", 1000),
+        ("I 300,000 C", 300_000),
+    ],
+)
+def test_a_limit_can_have_a_unit(end, limit):
+    assert parse_rule(f"7 13,L,- 15,L,- 17,L,- {end}\r\n").limit == limit
+
+
 @given(RULES)
 def test_rules_survive_formatting_and_parsing(rule):
     assert parse_rule(rule_text(rule)) == rule
@@ -65,6 +79,9 @@ def test_rules_survive_formatting_and_parsing(rule):
         "7 13,L,- 15,L,- 17,L,- I 33 - -",
         "7 13,X,- 15,L,- 17,L,- I 33 -",
         "7 13,L,- 15,L,- 17,L,- I -1 -",
+        "7 13,L,- 15,L,- 17,L,- I 1GiB -",
+        "7 13,L,- 15,L,- 17,L,- D 1Garbage -",
+        f"7 13,L,- 15,L,- 17,L,- I {2**64} -",
         "7 0x13,L,- 15,L,- 17,L,- I 33 -",
         "256 13,L,- 15,L,- 17,L,- I 33 -",
         f"7 {2**64},L,- 15,L,- 17,L,- I 33 -",

@@ -15,7 +15,7 @@ If several rules match, the greatest rule applies; PRIO is compared first.  The 
 with the tag totl.  SOURCE is L to use the VALUE itself, or P, U, G to use the project, user or group of the file
 instead.  SELECT is S to limit the rule to files whose project, user or group is VALUE, or - for all files.  OP is I for
 the creation of files, D for writes; the operation fails once the total has reached LIMIT.  The flag C compares the
-number of attributes, - the sum of their values.
+number of attributes, - the sum of their values.  LIMIT is a size such as 10GiB for D with -, otherwise a count.
 """
 
 
