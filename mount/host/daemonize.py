@@ -106,16 +106,21 @@ def run_in_background(program: str, run: Callable[[Readiness], int]) -> int:
     """Fork, call `run` in the child in a new session, and return the exit code that the child reports.
 
     If SIGINT or SIGTERM arrives while the parent waits, the child is stopped cleanly and the code is INTERRUPTED.
+    A child that is blocked on a device cannot stop, so a further SIGINT ends the wait for it.
     """
     reading, writing = os.pipe()
     # Install the handlers before forking, so that a signal for the command cannot kill a half-initialized child.
-    with _forward_signals() as received:
+    with _forward_signals(program) as received:
         child = os.fork()
         if child == 0:
             os.close(reading)
             _run_child(run, writing)
         os.close(writing)
-        return _await_child(program, child, reading, received)
+        try:
+            return _await_child(program, child, reading, received)
+        except KeyboardInterrupt:
+            print(f"{program}: the mount process {child} is still stopping in the background", file=sys.stderr)
+            return int(ExitCode.INTERRUPTED)
 
 
 def signals_to_handle(*numbers: signal.Signals) -> list[signal.Signals]:
@@ -306,14 +311,20 @@ class _ReceivedSignals:
 
 
 @contextlib.contextmanager
-def _forward_signals() -> Iterator[_ReceivedSignals]:
+def _forward_signals(program: str) -> Iterator[_ReceivedSignals]:
     received = _ReceivedSignals()
 
     def forward(number: int, frame: FrameType | None) -> None:
+        is_repeated = received.stopped
         received.stopped = True
-        if received.child:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(received.child, signal.SIGTERM)
+        if not received.child:
+            return
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(received.child, signal.SIGTERM)
+        if number == signal.SIGINT:
+            if is_repeated:
+                raise KeyboardInterrupt
+            write_line(sys.stderr.fileno(), f"{program}: stopping; press Ctrl-C again to return without waiting")
 
     old = {number: signal.signal(number, forward) for number in signals_to_handle(signal.SIGINT, signal.SIGTERM)}
     try:

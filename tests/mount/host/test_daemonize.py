@@ -93,6 +93,24 @@ def test_a_signal_to_the_command_ends_the_child():
     assert process.returncode == ExitCode.INTERRUPTED
 
 
+def test_a_second_interrupt_ends_the_wait_for_a_child_that_cannot_stop(tmp_path):
+    """Blocking the signal has the same effect as a read from a hung device."""
+    device = tmp_path / "device"
+    os.mkfifo(device)
+    body = "signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])"
+    script = PROGRAM.format(body=f"{body}\n    open({str(device)!r}).read()")
+    process = subprocess.Popen([sys.executable, "-c", script], stderr=subprocess.PIPE, text=True)
+    try:
+        with device.open("w"):
+            process.send_signal(signal.SIGINT)
+            assert "press Ctrl-C again" in process.stderr.readline()
+            process.send_signal(signal.SIGINT)
+            assert "still stopping in the background" in process.communicate(timeout=20)[1]
+    finally:
+        process.kill()
+    assert process.returncode == ExitCode.INTERRUPTED
+
+
 def test_an_interrupted_command_fails_even_if_the_child_gets_ready_before_it_unmounts():
     body = """signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
 os.kill(os.getppid(), signal.SIGTERM)
