@@ -21,6 +21,7 @@ from scoutfs.fencing.registration import FenceOutcome, HostIdentity, LocalFencer
 from scoutfs.host.addresses import is_local
 from scoutfs.host.workers import offload
 from scoutfs.log import Log
+from scoutfs.storage.device import DeviceError
 
 __all__ = [
     "FenceError",
@@ -330,10 +331,13 @@ class FenceRequests:
 
     async def _remove_key(self, request: _Request, fence: Callable[[int, str], None]) -> None:
         """Fence a node by removing its reservation key.  After a failure, keep retrying and let the daemon try too."""
+        pause = _KEY_RETRY_INTERVAL
         while not request.fenced:
             # Test first: if a device hangs, the server can abandon the test and stop, but has to `drain` a fence.
+            could_commit = False
             with suppress(ScoutfsError):
                 await offload(self._test_storage)
+                could_commit = True
             try:
                 await self._call_to_end(partial(fence, request.rid, request.address))
                 self._log(
@@ -343,10 +347,12 @@ class FenceRequests:
             except ScoutfsError as error:
                 if not request.shown:
                     self._log(logging.WARNING, f"cannot fence rid {request.rid:016x} by its key, retrying: {error}")
+                # A failed write of the record voids the commit in progress, so a slow one needs a longer pause.
+                pause = 2 * pause if could_commit and isinstance(error, DeviceError) else _KEY_RETRY_INTERVAL
             request.shown = True
             self._publish()
             if not request.fenced:
-                await trio.sleep(_KEY_RETRY_INTERVAL)
+                await trio.sleep(pause)
 
     async def _call_to_end(self, fence: Callable[[], None]) -> None:
         """Call `fence` in a task of its own, which `drain` waits for even if the request times out or is removed."""

@@ -1,9 +1,13 @@
 """One device hangs or fails, for the leader alone or for all hosts (spec 07 §10.4)."""
 
 import errno
+from typing import Any
 
 import pytest
 
+from scoutfs.format.block import SMALL_BLOCK_SIZE
+from scoutfs.format.fence_records import RECORDS_BLKNO
+from scoutfs.storage.health import Health
 from tests.world import steps
 from tests.world.machine import Machine
 from tests.world.storage import DATA, HANGS, META
@@ -60,6 +64,38 @@ def test_a_member_that_cannot_join_relieves_the_leader(world: World, effect: int
     other.start_mount(f"wait=120,{steps.AUTO}")
     world.wait_until(lambda: other.is_usable, "the mount", BOUND)
     steps.write(other, "file")
+
+
+@simulated
+def test_slow_commits_complete_while_the_fence_record_cannot_be_written(world: World) -> None:
+    """A durable write that fails may have been a flush, so each attempt voids the commit in progress."""
+    # As on a single device, a failure concerns data and metadata.  Each scenario runs in a process of its own.
+    common = Health()
+    initialize = Health.__init__
+    Health.__init__ = lambda health: initialize(health) or health.share_failed_flushes(common)
+    leader, victim = steps.start(world, 1, 1)
+    adapter = leader.adapter
+    pwrite = adapter.pwrite
+    flush = adapter.flush
+
+    def refuse_record(fd: int, buffer: Any, offset: int, *, durable: bool = False) -> int:
+        if (adapter._opened[fd], offset) == (DATA, RECORDS_BLKNO * SMALL_BLOCK_SIZE):
+            raise OSError(errno.EIO, "medium error")
+        return pwrite(fd, buffer, offset, durable=durable)
+
+    def flush_slowly(fd: int) -> None:
+        world.scheduler.sleep(0.6)
+        flush(fd)
+
+    steps.write(leader, "file")
+    adapter.pwrite = refuse_record
+    adapter.flush = flush_slowly
+    victim.power_off()
+    world.wait_until(lambda: steps.count_in_logs("cannot fence", leader), "the first attempt", 50.0)
+    leader.run(SystemCalls.write_file, "other", b"data")
+    leader.inside.start(leader.inside.files.commit).result(20.0)
+    adapter.pwrite = pwrite
+    world.wait_until(lambda: steps.count_in_logs("fenced rid", leader), "the fence", 20.0)
 
 
 @simulated
