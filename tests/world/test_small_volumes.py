@@ -97,6 +97,28 @@ def test_a_refused_node_causes_the_merge_that_frees_the_metadata_of_deleted_file
     world.check()
 
 
+@simulated
+def test_full_metadata_starts_a_merge_only_if_there_is_something_to_merge(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def server_commits() -> int:
+        return leader.server.commits.stable.raw.hdr.seq
+
+    interval = 2.0
+    monkeypatch.setattr("scoutfs.client.volume.transactions.COMMIT_INTERVAL", interval)
+    leader, client = world.start(1, 1)
+    client.run(SystemCalls.write_file, "file", b"")
+    merged = leader.server.commits.stable.raw.fs_root.ref.seq
+    monkeypatch.setattr(client_space, "_has_only_repair_room", lambda volume: True)
+    client.run(SystemCalls.unlink, "file")
+    world.sleep(5 * interval)
+    assert all(host.inside.files.transactions.is_out_of_metadata for host in world.hosts)
+    assert leader.server.commits.stable.raw.fs_root.ref.seq != merged
+    before = server_commits()
+    world.sleep(2 * interval)
+    assert server_commits() - before <= 2 * len(world.hosts)
+
+
 def server_free(world: World) -> int:
     """Return the number of free metadata blocks that no node holds."""
     return sum(allocator.total_len for allocator in world.volume().read_super().raw.meta_alloc)

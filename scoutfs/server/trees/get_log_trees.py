@@ -121,7 +121,7 @@ def get_log_trees(
                 finalize(volume, trees, reclaim=True)
                 return Opened(Next.AGAIN)
         is_active = current is not None and not is_finalized(current)
-        is_due = is_active and (is_finalizing or _is_large(volume, current, clients))
+        is_due = is_active and (is_finalizing or _is_large(volume, logs, current, clients))
         if is_due or any(map(is_finalized, logs)):
             waiting = tuple((other, trees.get_trans_seq) for other, trees in active.items())
             # Each wait that timed out has left one of the node's trees finalized and unmerged.
@@ -195,7 +195,7 @@ def is_merge_due(volume: ServerVolume, logs: Sequence[Any], rid: int) -> bool:
     """
     newest = {trees.rid: trees for trees in logs}
     return read_status(volume) is None and (
-        _is_large(volume, newest[rid], len(_held_data(volume, rid, newest)))
+        _is_large(volume, logs, newest[rid], len(_held_data(volume, rid, newest)))
         or any(map(is_finalized, logs))
         or not all(is_recorded(volume, other) for other in newest)
     )
@@ -230,10 +230,11 @@ def _check_room(volume: ServerVolume, logs: Sequence[Any], rid: int, clients: in
     raise NoRoom(f"too little free metadata for another node in addition to the {clients - 1} nodes", unmerged)
 
 
-def _is_large(volume: ServerVolume, trees: Any, clients: int) -> bool:
+def _is_large(volume: ServerVolume, logs: Sequence[Any], trees: Any, clients: int) -> bool:
     """Return True if a log tree is large enough to merge.  Merging needs about as many free blocks as it occupies."""
     root = Root.of(trees.item_root)
-    if root.height > LEVELS_OF_LARGE_TREE or trees.meta_avail.flags & AllocFlag.LOW:
+    may_free_space = trees.meta_avail.flags & AllocFlag.LOW and any(each.item_root.height for each in logs)
+    if root.height > LEVELS_OF_LARGE_TREE or may_free_space:
         return True
     limit = volume.targets.log_limit(clients, volume.allocator.free_blocks)
     return limit is not None and log_leaves(volume, trees) > limit
