@@ -1,4 +1,4 @@
-"""Notices, by which a node reports a change to the kernels of the other nodes (spec 07 §3.13)."""
+"""Notices, by which a node reports a change to the other nodes (spec 07 §3.13)."""
 
 from enum import IntEnum
 from typing import NamedTuple
@@ -16,6 +16,9 @@ NetNotice = FixedStruct(
 )
 """Start of a NOTICE request, 24 bytes.  The body follows."""
 
+NetBlocks = FixedStruct("start" / Int64ul, "stop" / Int64ul)
+"""Body of a COUNTED notice: the first block of a range of the file, and the block after it."""
+
 
 class NoticeKind(IntEnum):
     """Changes that a notice can report.  A node responds to an unknown kind without acting on it."""
@@ -26,6 +29,10 @@ class NoticeKind(IntEnum):
     """The directory has another name or parent.  The body is empty."""
     REMOVED = 3
     """The directory has been removed or replaced."""
+    FULL = 4
+    """A program of the sender has found no free data block.  The inode number is 0."""
+    COUNTED = 5
+    """An fallocate(2) of the sender counts on the unwritten blocks in a range of the file.  See `NetBlocks`."""
 
 
 class Notice(NamedTuple):
@@ -46,4 +53,6 @@ class Notice(NamedTuple):
         size = NetNotice.sizeof()
         if len(data) < size or (raw := NetNotice.parse(data[:size])).ino >= 2**63:
             raise FormatError(f"invalid NOTICE of {len(data)} bytes")
+        if raw.kind == NoticeKind.COUNTED and len(data) < size + NetBlocks.sizeof():
+            raise FormatError("NOTICE without its range of blocks")
         return cls(raw.kind, raw.ino, bytes(data[size:]), raw.req_id)

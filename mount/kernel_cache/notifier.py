@@ -29,7 +29,7 @@ class Notifier:
         self._tenures: dict[int, _Tenure] = {}
 
     async def tell(self, notice: Notice) -> None:
-        """Wait until each node that has the inode cached has acted on a notice.  Hold no lock.  Raises ScoutfsError."""
+        """Wait until each node that has the inode cached has acted on a notice; see `Notices.send`."""
         group, bit = divmod(notice.ino, LOCK_GROUP)
         is_held = self._client.is_free(inode_request(group))
         tenure = self._tenures.setdefault(group, _Tenure()) if is_held else _Tenure()

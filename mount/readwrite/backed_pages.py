@@ -9,7 +9,8 @@ gets pages only while all of its data is online.
 Ending a loan drops its pages and frees the blocks that are still unwritten.  A loan ends when the last O_RDWR handle is
 closed, when its user has too many loans, when the node runs out of space or quota, or when the node loses the write
 lock.  Other nodes therefore never see a loan, and only this node's fallocate(2) calls must be distinguished from loans.
-The blocks that a failed fallocate(2) has taken may back pages too, so it gives them back as loans.
+The blocks that a failed fallocate(2) has taken may back pages too, so it gives them back as loans.  Another
+node may have seen those, and sends a notice if its own fallocate(2) counts on them.
 
 Most such files are never mapped, and a read must not tie up space for long.  So a file's loans are few and short-lived
 until /proc shows that one of its readers has a writable mapping.  The loans of a mapped file do not expire, because its
@@ -19,7 +20,7 @@ pages may be pinned for direct I/O.  See kernel-caches §8.
 import logging
 import signal
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -39,6 +40,7 @@ from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.files.inode_item import InodeItem, read_inode_item
 from scoutfs.files.items import Items
 from scoutfs.files.store import inode_request
+from scoutfs.format.notices import NetBlocks, Notice, NoticeKind
 from scoutfs.format.payloads import LockMode
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.log import Log
@@ -158,6 +160,7 @@ class BackedPages:
         The count is the number of consecutive times that the same READ was refused.
         """
         self.returns = 0
+        client.notices.receivers[NoticeKind.COUNTED] = self._counted_elsewhere
 
     async def refused(self, tid: int, ino: int, offset: int, error: Exception) -> None:
         """Record that a READ failed for lack of space, quota or online data; kill the caller if it spins on the page.
@@ -296,6 +299,17 @@ class BackedPages:
             if taken:
                 await self._give_back(ino, taken)
             raise
+
+    async def _counted_elsewhere(self, notice: Notice) -> None:
+        """Leave a file the blocks that an fallocate(2) on another node counts on, even if one on this node fails."""
+        body = NetBlocks.parse(notice.body)
+        counted = range(body.start, body.stop)
+        for ino, _, taken in self._kept:
+            if ino == notice.ino:
+                taken[:] = without(taken, counted)
+        if notice.ino in self._files:
+            for blocks in without(self._files[notice.ino].take_all(), counted):
+                self._add(notice.ino, blocks)
 
     async def _give_back(self, ino: int, taken: list[range]) -> None:
         """Turn blocks into loans and end those, in a task that goes on if the lock or a page is slow to come."""
@@ -466,6 +480,12 @@ class BackedPages:
             if count:
                 self._cache.changed(ino)  # `st_blocks` has counted them
             await trio.lowlevel.checkpoint()
+
+
+def without(ranges: Iterable[range], removed: range) -> list[range]:
+    """Return the parts of `ranges` that are outside of `removed`."""
+    parts = (part for each in ranges for part in outside(each.start, each.stop, [(removed.start, removed.stop)]))
+    return [range(start, start + length) for start, length in parts]
 
 
 def _share_an_owner(one: InodeItem, other: InodeItem) -> bool:

@@ -1,13 +1,16 @@
-"""Waiting for free data blocks on a volume with an archive, in the order of the cluster's queue."""
+"""Waiting for free data blocks: those that other nodes have freed, or with an archive those of the cluster's queue."""
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 import trio
 
 from scoutfs.client.volume.space_requests import Ticket
-from scoutfs.client.volume.volume_client import VolumeClient
+from scoutfs.client.volume.volume_client import DELETION_TIMEOUT, VolumeClient
+from scoutfs.errors import ScoutfsError
 from scoutfs.files.errors import NoDataSpace
 from scoutfs.files.store import GrantNeeded
+from scoutfs.format.notices import Notice, NoticeKind
 from scoutfs.format.space import SpaceState
 from scoutfs.mount.readwrite.staging_waiters import DataWaiters, Waiter
 
@@ -30,9 +33,14 @@ class SpaceWaits:
         self._tickets: dict[Waiter, Ticket] = {}
         self._unserved_since: float | None = None
         self._served_at = float("-inf")
+        client.notices.receivers[NoticeKind.FULL] = self._return_freed
 
-    async def wait(self, waiter: Waiter, shortage: NoDataSpace | GrantNeeded, *, is_recall: bool = False) -> None:
+    async def wait(
+        self, waiter: Waiter, shortage: NoDataSpace | GrantNeeded, *, has_waited: bool, is_recall: bool
+    ) -> None:
         """Wait until the request should try again.  The caller must call `end` after that attempt.
+
+        has_waited: True if the request has been here before
 
         Raises NoDataSpace if no space will come, and OSError with the error that was set for the waiter.
         """
@@ -40,7 +48,10 @@ class SpaceWaits:
         had_grant = waiter in self._tickets and self._tickets[waiter].granted > 0
         self.end(waiter)
         if has_run_out and not await self._has_archiver():
-            raise shortage
+            if has_waited:
+                raise shortage
+            await self._client.notices.send(Notice(NoticeKind.FULL, 0))
+            return
         space = self._client.space
         ticket = space.ask(waiter.ino, shortage.blocks, is_recall=is_recall, ran_out=has_run_out and had_grant)
         self._tickets[waiter] = ticket
@@ -58,6 +69,14 @@ class SpaceWaits:
         """Give up the place or the grant of a request, if it has one."""
         if ticket := self._tickets.pop(waiter, None):
             self._client.space.end(ticket)
+
+    async def _return_freed(self, notice: Notice) -> None:
+        """Commit the blocks that programs here have freed so far, because the server can recall only committed ones."""
+        transactions = self._client.transactions
+        with suppress(ScoutfsError):  # this node has ended
+            await self._client.finish_deletions(DELETION_TIMEOUT)
+            if not transactions.is_open or (await transactions.wait_open()).space.pending_frees:
+                await transactions.commit()
 
     def _check_archiver(self) -> None:
         """Raise NoDataSpace once requests have waited for `GRACE` without an archiver, and from then on at once."""

@@ -156,6 +156,7 @@ class StagingWaits:
         pages = self._cache.pages
         stalled = partial(pages.staging, is_write=op is Waits.WRITE)
         waiter = None
+        has_waited = False
         is_write_back = op is Waits.WRITE and not locks.inode  # it must not wait for space; see `backed_pages`
         # A write-back has no caller to tell, and its stores would be lost.
         must_wait |= is_write_back and locks.pages is not None
@@ -189,7 +190,8 @@ class StagingWaits:
                         if isinstance(shortage, NoDataSpace) or SpaceState.BLOCKED in self._client.space.state:
                             await self._backed.reclaim()
                         if self._backed.returns == returns:
-                            await self._space.wait(waiter, shortage, is_recall=op is Waits.SPACE)
+                            await self._space.wait(waiter, shortage, has_waited=has_waited, is_recall=op is Waits.SPACE)
+                            has_waited = True
                         continue
                     if locks.inode or locks.pages:
                         await self._watch(waiter.ino)

@@ -62,7 +62,7 @@ class MemoryClient:
         self.questions = 0
         self.announced: list[dict[int, int]] = []
         self.open_elsewhere: set[int] = set()
-        self.notices = SimpleNamespace(send=self._no_other_node)
+        self.notices = SimpleNamespace(send=self._no_other_node, receivers={})
         self._last_generation = 0
 
     # -- locks: granted immediately unless the test has revoked them -------------------------------------------------

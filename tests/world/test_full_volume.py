@@ -1,4 +1,4 @@
-"""A full volume with an archive, under the real service (docs/guarantees.md#archive)."""
+"""A full volume, mostly with an archive under the real service (docs/guarantees.md#archive)."""
 
 import errno
 import os
@@ -7,10 +7,14 @@ from collections.abc import Callable
 from unittest import mock
 
 import pytest
+import trio
 
 from scoutfs.archive.jobs.queue_releaser import LONG_WAIT
 from scoutfs.client.volume import space_requests
 from scoutfs.format.net import EXTENSIONS, GreetingFlag
+from scoutfs.mount.readwrite.allocating import Allocating
+from scoutfs.mount.readwrite.backed_pages import BackedPages
+from scoutfs.mount.readwrite.space_waits import SpaceWaits
 from scoutfs.server import service as server
 from tests.mount.requests import Failed
 from tests.world.commands import ArchiveService, are_offline, init_archive, run_command, start_command
@@ -43,6 +47,11 @@ def write(calls: SystemCalls, name: str, size: int, pause: Callable[[], None] = 
 def write_files(calls: SystemCalls, prefix: str, count: int) -> None:
     for nr in range(count):
         write(calls, f"{prefix}{nr}", MIB)
+
+
+def preallocate(calls: SystemCalls, name: str, size: int) -> None:
+    with calls.opened(name, os.O_WRONLY | os.O_CREAT) as file:
+        calls.preallocate(file, 0, size)
 
 
 def fill_until_rationed(world: World, hosts: list[Machine]) -> None:
@@ -146,15 +155,66 @@ def test_small_writes_share_their_grants(world: World) -> None:
 
 @simulated
 def test_other_hosts_get_the_blocks_of_a_failed_fallocate_at_once(world: World) -> None:
-    def preallocate(calls: SystemCalls, name: str, size: int) -> None:
-        with calls.opened(name, os.O_WRONLY | os.O_CREAT) as file:
-            calls.preallocate(file, 0, size)
-
     first, second = world.start(1, 1, data_blocks=VOLUME // 4096)
     first.run(preallocate, "old", 4 * MIB)
     with pytest.raises(Failed):
         first.run(preallocate, "image", 10 * MIB)
     second.run(preallocate, "new", 6 * MIB)
+
+
+@pytest.mark.parametrize("stage", ["waiting", "giving_back", "given_back"])
+@simulated
+def test_a_failed_fallocate_leaves_the_blocks_that_another_host_counts_on(world: World, stage: str) -> None:
+    """The parameter says how far the failing call has come when the other one sends its notice."""
+    first, second = world.start(1, 1, data_blocks=VOLUME // 4096)
+    first.run(preallocate, "old", 4 * MIB)
+    paused, resumed = [], []
+
+    def pause_before(cls: type, name: str, is_over: Callable[[], object]) -> None:
+        method = getattr(cls, name)
+
+        async def later(*arguments: object, **keywords: object) -> None:
+            setattr(cls, name, method)
+            paused.append(name)
+            while not is_over():
+                await trio.sleep(0.01)
+            await method(*arguments, **keywords)
+
+        setattr(cls, name, later)
+
+    pause_before(*((BackedPages, "end") if stage == "giving_back" else (SpaceWaits, "wait")), lambda: resumed)
+    failing = first.start(preallocate, "image", 10 * MIB)
+    world.wait_until(lambda: paused, "the lack of space")
+    if stage == "given_back":
+        pause_before(Allocating, "_secure", lambda: resumed.append(True) or failing.has_ended)
+    second.run(preallocate, "image", 2 * MIB)
+    resumed.append(True)
+    with pytest.raises(Failed):
+        failing.result()
+    first.run(preallocate, "new", 4 * MIB)
+    with pytest.raises(Failed):
+        first.run(preallocate, "more", 3 * MIB)
+
+
+@pytest.mark.parametrize("has_log", [False, True])
+@pytest.mark.parametrize("way", ["unlink", "truncate"])
+@simulated
+def test_without_an_archive_other_hosts_get_freed_blocks_at_once(world: World, way: str, has_log: bool) -> None:
+    world.has_intent_log = has_log
+    _, first, second = world.start(1, 2, data_blocks=VOLUME // 4096)
+    # Another lock covers the first file, so that no revocation causes the commit.
+    first.run(SystemCalls.mkdir, "own")
+    first.run(preallocate, "own/old", 8 * MIB)
+    shell = second.shell()
+    file = shell.call("open", "new", os.O_WRONLY | os.O_CREAT)
+    with pytest.raises(Failed):
+        shell.call("preallocate", file, 0, 6 * MIB)
+    if way == "unlink":
+        first.run(SystemCalls.unlink, "own/old")
+    else:
+        first.run(lambda calls: calls.truncate(calls.open("own/old", os.O_WRONLY), 0))
+    for offset in range(0, 6 * MIB, CHUNK):
+        shell.call("write", file, offset, bytes(CHUNK))
 
 
 @simulated

@@ -1,5 +1,6 @@
 """Exchange of NOTICE messages, for changes that other kernels would not ask about (spec 07 §3.13)."""
 
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from scoutfs.client.connection.client import Client
@@ -18,16 +19,18 @@ class Notices:
     """Sender and receiver of a node's NOTICE messages.
 
     cached: the inodes that this node's kernel may have cached
+    receivers: the functions that act on notices which do not concern the kernel, by kind
     """
 
     def __init__(self, client: Client, locking: Locking, cached: OpenInodes) -> None:
+        self.receivers: dict[int, Callable[[Notice], Awaitable[None]]] = {}
         self._client = client
         self._locking = locking
         self._cached = cached
         self._relay = Relay(client, locking, GreetingFlag.NOTICES, Command.NOTICE)
 
     async def send(self, notice: Notice) -> int | None:
-        """Wait until the other nodes have acted on a notice.  Hold no cluster lock.  Raises ScoutfsError.
+        """Wait until the other nodes have acted on a notice.  Hold no lock that they need.  Raises ScoutfsError.
 
         Returns the bitmap of the inodes in its lock group that they have cached, or None if the server cannot tell.
         """
@@ -42,5 +45,5 @@ class Notices:
         self._locking.background.start_soon(self._answer, request, Notice.parse(request.payload))
 
     async def _answer(self, request: PeerRequest, notice: Notice) -> None:
-        await self._locking.kernel.noticed(notice)
+        await self.receivers.get(notice.kind, self._locking.kernel.noticed)(notice)
         self._client.answer(request, self._cached.answer(notice.ino // LOCK_GROUP, notice.req_id))

@@ -101,10 +101,12 @@ def preallocate(
     *,
     keep_size: bool = False,
     took: Callable[[range], None] = lambda blocks: None,
+    found_unwritten: Callable[[], None] = lambda: None,
 ) -> int:
     """Preallocate blocks for a range of a file, which read as zeros, as fallocate(2) does.
 
     took: called with each range of file blocks that was allocated, once the batch is applied
+    found_unwritten: called if a part of the range was preallocated already
 
     Clears set-id bits and capabilities like a write.  Processes as much as fits in one transaction.  Returns the offset
     at which to continue, which is at least `offset` + `length` when done.  Raises Refused, NotPermitted for a retained
@@ -134,6 +136,8 @@ def preallocate(
         found = extent_at(batch, ino, block)
         here = found if found is not None and found.start <= block else None
         if here is not None and here.blkno:
+            if here.flags & ExtentFlag.UNWRITTEN:
+                found_unwritten()
             block = here.end
             continue
         if here is not None:
