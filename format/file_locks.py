@@ -1,13 +1,11 @@
 """Messages about flock(2) and fcntl(2) locks, carried in the payload of FILE_LOCKS (spec 07 §8.1)."""
 
+import struct
 from collections.abc import Iterable
 from enum import IntEnum
 from typing import NamedTuple
 
-from construct import Int8ul, Int32ul, Int64ul, Padding
-
 from scoutfs.format.block import FormatError
-from scoutfs.format.fixed import FixedStruct
 from scoutfs.format.net import MAX_DATA_LEN
 
 OFFSET_MAX = (1 << 63) - 1
@@ -93,51 +91,36 @@ class FileLockMessage(NamedTuple):
     id: int = 0
     result: Result = Result.OK
 
+    @property
+    def is_unlock(self) -> bool:
+        """True for a request that releases a range."""
+        return self.lock.mode == UNLOCKED and self.op in (Op.TRY, Op.WAIT)
 
-NetFileLock = FixedStruct(
-    "op" / Int8ul,
-    "result" / Int8ul,
-    "mode" / Int8ul,
-    "is_flock" / Int8ul,
-    "is_ofd" / Int8ul,
-    "pad" / Padding(3),
-    "id" / Int64ul,
-    "ino" / Int64ul,
-    "rid" / Int64ul,
-    "owner" / Int64ul,
-    "start" / Int64ul,
-    "end" / Int64ul,
-    "pid" / Int32ul,
-    "uid" / Int32ul,
-)
-"""One encoded file lock message (64 bytes)."""
 
-MESSAGES_MAX = MAX_DATA_LEN // NetFileLock.sizeof()
+_MESSAGE = struct.Struct("<3B2?3x6Q2I")
+
+MESSAGES_MAX = MAX_DATA_LEN // _MESSAGE.size
 """Maximum number of messages in a payload: 17."""
 
 
 def build_messages(messages: Iterable[FileLockMessage]) -> bytes:
     """Encode messages as a FILE_LOCKS payload."""
-    encoded = []
-    for op, lock, id, result in messages:
-        fields = lock._asdict() | lock.owner._asdict()
-        fields |= {"op": op, "result": result, "id": id, "owner": lock.owner.id}
-        encoded.append(NetFileLock.build(fields))
-    return b"".join(encoded)
+    return b"".join(
+        _MESSAGE.pack(op, result, mode, is_flock, is_ofd, id, ino, rid, owner, start, end, pid, uid)
+        for op, (ino, (rid, owner, is_flock), mode, start, end, pid, uid, is_ofd), id, result in messages
+    )
 
 
 def parse_messages(payload: bytes) -> list[FileLockMessage]:
     """Decode the messages in a FILE_LOCKS payload.  Raises FormatError."""
-    size = NetFileLock.sizeof()
+    if len(payload) % _MESSAGE.size:
+        raise FormatError(f"FILE_LOCKS: payload of {len(payload)} bytes, expected a multiple of {_MESSAGE.size}")
     messages = []
-    if len(payload) % size:
-        raise FormatError(f"FILE_LOCKS: payload of {len(payload)} bytes, expected a multiple of {size}")
-    for at in range(0, len(payload), size):
-        raw = NetFileLock.parse(payload[at : at + size])
-        has_range = raw.op == Op.HOST or raw.start <= raw.end <= OFFSET_MAX
-        if raw.op > Op.LISTED or raw.result > Result.ENOLCK or raw.mode > UNLOCKED or not has_range:
-            raise FormatError(f"FILE_LOCKS: invalid message {payload[at : at + size].hex()}")
-        owner = Owner(raw.rid, raw.owner, bool(raw.is_flock))
-        lock = Lock(raw.ino, owner, raw.mode, raw.start, raw.end, raw.pid, raw.uid, bool(raw.is_ofd))
-        messages.append(FileLockMessage(Op(raw.op), lock, raw.id, Result(raw.result)))
+    for fields in _MESSAGE.iter_unpack(payload):
+        op, result, mode, is_flock, is_ofd, id, ino, rid, owner, start, end, pid, uid = fields
+        has_range = op == Op.HOST or start <= end <= OFFSET_MAX
+        if op > Op.LISTED or result > Result.ENOLCK or mode > UNLOCKED or not has_range:
+            raise FormatError(f"FILE_LOCKS: invalid message {_MESSAGE.pack(*fields).hex()}")
+        lock = Lock(ino, Owner(rid, owner, is_flock), mode, start, end, pid, uid, is_ofd)
+        messages.append(FileLockMessage(Op(op), lock, id, Result(result)))
     return messages

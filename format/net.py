@@ -97,6 +97,7 @@ class GreetingFlag(IntFlag):
     FAREWELL = 1
     QUORUM = 2
     LOAD = 1 << 36
+    LOCK_ANSWERS = 1 << 36
     COMMIT_LOGS = 1 << 40
     SPACE = 1 << 44
     NOTICES = 1 << 46
@@ -126,6 +127,7 @@ EXTENSIONS = (
     | GreetingFlag.HAND_OVER
     | GreetingFlag.MEMBERS
     | GreetingFlag.FILE_LOCKS
+    | GreetingFlag.LOCK_ANSWERS
     | GreetingFlag.GROWTH
     | GreetingFlag.FAULTS
     | GreetingFlag.TRIM
@@ -164,7 +166,7 @@ NetHeader = FixedStruct(
 """Header of every message, 32 bytes (spec 03 §1.1)."""
 
 _HEADER = _struct.Struct("<QQQHBBB3x")
-"""Equivalent of `NetHeader` that decodes ten times faster."""
+"""Equivalent of `NetHeader` that is several times faster."""
 
 NetGreeting = Struct(
     "fsid" / Int64ul,
@@ -204,16 +206,11 @@ class Header:
 
     def build(self) -> bytes:
         """Encode the header as 32 bytes.  Raises FormatError if a field is out of range."""
-        fields = {
-            "seq": self.seq,
-            "recv_seq": self.recv_seq,
-            "id": self.id,
-            "data_len": self.data_len,
-            "cmd": self.command,
-            "flags": RESPONSE if self.response else 0,
-            "error": self.error,
-        }
-        return build(NetHeader, fields, "header")
+        flags = RESPONSE if self.response else 0
+        try:
+            return _HEADER.pack(self.seq, self.recv_seq, self.id, self.data_len, self.command, flags, self.error)
+        except _struct.error as error:
+            raise FormatError(f"header: {error}") from error
 
     @classmethod
     def parse(cls, data: bytes | bytearray | memoryview) -> Header:

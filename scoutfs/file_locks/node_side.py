@@ -48,16 +48,21 @@ class NodeFileLocks:
 
         When such a call ends, the locks in its range are restored.
         """
+        self._killed: dict[int, FileLockMessage] = {}
+        """Killed calls by ID, until the server's answer shows whether there is anything to undo."""
 
     def request(self, op: Op, lock: Lock) -> FileLockMessage:
         """Start a TRY, WAIT or TEST request and return it.  Unless it is an unlock, the caller must call `end`."""
         table = self.table
+        if op is not Op.WAIT and (lock.mode != UNLOCKED or op is Op.TEST):
+            # The server pings no node for that node's own request, so it must not see the lock of a killed call.
+            self._undo_killed(lock.ino)
         if lock.owner.is_flock and lock.mode == EXCLUSIVE and any(it.mode == SHARED for it in table.of_owner(lock)):
             # Like Linux, drop the shared lock first, so that two owners that both upgrade do not wait for each other.
             self.request(Op.TRY, lock._replace(mode=UNLOCKED))
         self._last_id += 1
         request = FileLockMessage(op, lock, self._last_id)
-        unlocks = lock.mode == UNLOCKED and op is not Op.TEST
+        unlocks = request.is_unlock
         if (not self.is_served and not unlocks) or self._exceeds_limit(request):
             self.answers.append(answer(request, Result.ENOLCK))
             return request
@@ -83,17 +88,11 @@ class NodeFileLocks:
         A `result` of None means that the program was killed during the call, so the request is undone.
         """
         lock = request.lock
-        others = self._calls.get((lock.ino, lock.owner), {})
-        if others.pop(request.id, None) is None:
-            return
-        if not others:
-            del self._calls[lock.ino, lock.owner]
-        if result is Result.OK:
-            self._acknowledged.put(lock)
-        if result is None or request.id in self._needs_restore:
-            self._needs_restore.discard(request.id)
+        if result is None and lock.ino not in self._delegated and request.id in self._pending.get(lock.ino, ()):
+            self._killed[request.id] = request
             self.cancel(request)
-            self._restore(lock, others)
+        else:
+            self._end(request, result)
 
     def granted(self) -> list[Lock]:
         """Return the locks that programs were granted and have not released, even if the node has lost them."""
@@ -116,7 +115,7 @@ class NodeFileLocks:
 
     def cancel(self, request: FileLockMessage) -> None:
         """Cancel a pending request.  The request still gets an answer, which shows whether it was already granted."""
-        if request.id in self._pending.get(request.lock.ino, ()):
+        if request.id in self._pending.get(request.lock.ino, ()) and request.id not in self._cancelled:
             self._cancelled.add(request.id)
             self._submit(request._replace(op=Op.CANCEL))
 
@@ -130,6 +129,8 @@ class NodeFileLocks:
 
         If that server does not support file locks, held locks are kept and pending requests fail with ENOLCK.
         """
+        for ino in {request.lock.ino for request in self._killed.values()}:
+            self._undo_killed(ino)
         self.is_served = is_served
         self._delegated.clear()
         for ino in list(self.table.waiting):
@@ -137,8 +138,7 @@ class NodeFileLocks:
         self.outgoing.clear()
         if not is_served:
             for request in list(self._requests()):
-                is_unlock = request.lock.mode == UNLOCKED and request.op is not Op.TEST
-                self._answered(answer(request, Result.OK if is_unlock else Result.ENOLCK))
+                self._answered(answer(request, Result.OK if request.is_unlock else Result.ENOLCK))
             return
         self.outgoing += [FileLockMessage(Op.HELD, lock) for ino in self.table.held for lock in self.table.of_file(ino)]
         for ino in self._pending:
@@ -150,7 +150,10 @@ class NodeFileLocks:
         ino = message.lock.ino
         if message.op is Op.ANSWER:
             self._answered(message)
+            if (killed := self._killed.pop(message.id, None)) is not None:
+                self._end(killed, None if message.result is Result.OK else message.result)
         elif message.op is Op.DELEGATE:
+            self._undo_killed(ino)
             self._delegated[ino] = None
             self._submit_again(ino)
             if len(self._delegated) > DELEGATIONS_MAX:
@@ -166,6 +169,24 @@ class NodeFileLocks:
             self.outgoing += [FileLockMessage(op, lock, message.id) for op, lock in listed]
         else:
             raise FormatError(f"FILE_LOCKS: {message.op.name} is not a valid message for a node")
+
+    def _undo_killed(self, ino: int) -> None:
+        for request in [each for each in self._killed.values() if each.lock.ino == ino]:
+            self._end(self._killed.pop(request.id), None)
+
+    def _end(self, request: FileLockMessage, result: Result | None) -> None:
+        lock = request.lock
+        others = self._calls.get((lock.ino, lock.owner), {})
+        if others.pop(request.id, None) is None:
+            return
+        if not others:
+            del self._calls[lock.ino, lock.owner]
+        if result is Result.OK:
+            self._acknowledged.put(lock)
+        if result is None or request.id in self._needs_restore:
+            self._needs_restore.discard(request.id)
+            self.cancel(request)
+            self._restore(lock, others)
 
     def _restore(self, lock: Lock, others: dict[int, Lock]) -> None:
         """Undo a killed call, by resetting the range of `lock` to the locks that its owner believes it holds.
@@ -203,7 +224,7 @@ class NodeFileLocks:
         usage = self.table.usage
         if usage.get(lock.uid, 0) < USER_MAX and (not lock.uid or usage.total() < NODE_MAX):
             return False
-        if lock.mode != UNLOCKED or request.op is Op.TEST:
+        if not request.is_unlock:
             return True
         splits = (it.start < lock.start and lock.end < it.end for it in self.table.within(lock))
         return any(splits)

@@ -92,6 +92,12 @@ class ServerLocks:
         else:
             raise FormatError(f"FILE_LOCKS: unexpected {op.name} for inode {lock.ino}")
 
+    def take(self, rid: int, limit: int) -> list[FileLockMessage]:
+        """Remove the first `limit` messages for the node `rid` from `outgoing`, and return them."""
+        own = [each for each in self.outgoing if each[0] == rid]
+        self.outgoing = [each for each in self.outgoing if each[0] != rid] + own[limit:]
+        return [message for _, message in own[:limit]]
+
     def resume(self) -> None:
         """Continue to check the waiters in a new turn of the event loop; see `LockTable.effort`."""
         self._send(self.table.resume())
@@ -174,7 +180,8 @@ class ServerLocks:
     def _execute(self, request: FileLockMessage, asked: tuple[int, ...]) -> None:
         """Execute a request.  Before refusing it, ping the conflicting holder, whose unlock may still be in flight."""
         rid = request.lock.owner.rid
-        holders = [held.owner.rid for held in islice(self.table.conflicts(request.lock), FEW_OWNERS)]
+        conflicts = () if self.table.postpones(request) else self.table.conflicts(request.lock)
+        holders = [held.owner.rid for held in islice(conflicts, FEW_OWNERS)]
         self._contested.update((holder, request.lock.ino) for holder in holders if holder != rid)
         if holders and request.op is not Op.WAIT and {rid, *asked}.isdisjoint(holders):
             id = next(self._ids)
@@ -209,7 +216,9 @@ class ServerLocks:
             locks = [lock for lock in self.table.of_file(ino) if lock.owner in owners]
             first = {lock.owner for lock in locks if lock.mode == EXCLUSIVE and any(self.table.conflicts(lock))}
             for request in sorted(requests, key=lambda each: each.lock.owner not in first):
-                self._request(request)
+                is_due = request.lock.owner in first and not any(self.table.conflicts(request.lock))
+                # A WAIT could be postponed.
+                self._request(request._replace(op=Op.TRY) if is_due and request.op is Op.WAIT else request)
 
     def _list(self, rid: int, id: int) -> None:
         """Ask all nodes to list their locks for the node `rid`, and send `rid` the list of nodes that will answer."""
@@ -227,6 +236,11 @@ class ServerLocks:
 
     def _send(self, answers: Iterable[FileLockMessage]) -> None:
         self.outgoing += [(each.lock.owner.rid, each) for each in answers]
+
+
+def only_confirm_unlocks(answers: Iterable[FileLockMessage], requests: Collection[FileLockMessage]) -> bool:
+    """Return True if all `requests` are unlocks, and `answers` says just that.  No program waits for those."""
+    return all(request.is_unlock for request in requests) and list(answers) == list(map(answer, requests))
 
 
 def is_held_lock(wait: Hashable) -> bool:

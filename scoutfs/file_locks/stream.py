@@ -6,7 +6,10 @@ from collections.abc import Callable, Iterable
 from scoutfs.format.file_locks import MESSAGES_MAX, FileLockMessage, build_messages
 
 WINDOW = 32
-"""Maximum number of requests in flight.  A peer closes the connection if thousands are unanswered."""
+"""Maximum number of requests in flight.  A peer closes the connection if thousands are unanswered.
+
+It exceeds `session.BATCH`, so that the responses which wait for another message cannot fill it.
+"""
 
 
 class Stream:
@@ -28,6 +31,11 @@ class Stream:
         while queued and len(self.in_flight) < WINDOW:
             batch = [queued.popleft() for _ in range(min(len(queued), MESSAGES_MAX))]
             self.in_flight.add(self._send(build_messages(batch)))
+
+    @property
+    def has_backlog(self) -> bool:
+        """True if messages are waiting for room in the window.  No response may overtake them with later ones."""
+        return bool(self._queued)
 
     @property
     def is_full(self) -> bool:

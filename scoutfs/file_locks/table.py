@@ -3,8 +3,8 @@
 As in Linux, only held locks can block a request; waiting requests cannot.  Waiters are granted their locks in order of
 arrival, and before any later request is considered.
 
-That order ends where the waiters cost more than `TURN_STEPS` in one turn of the event loop.  The rest are checked in
-later turns, so a new request can overtake them, as it can overtake a waiter that Linux has woken.
+That order ends where the waiters cost more than `TURN_STEPS` in one turn of the event loop.  The rest, and new
+waiters, are checked in later turns.  So a request can overtake them, as it can overtake a waiter that Linux has woken.
 """
 
 from bisect import bisect_left, bisect_right
@@ -21,6 +21,9 @@ TURN_STEPS = 40_000
 """Number of comparisons after which no more waiters are checked until `LockTable.resume`."""
 FEW_OWNERS = 32
 """Number of owners of a file up to which all are searched, in the same order as in Linux.  With more, it is indexed."""
+
+_LOCKS_PER_OWNER = 16
+"""Number of locks that the index passes in the time that the search of one owner takes."""
 
 _START = attrgetter("start")
 _END = attrgetter("end")
@@ -63,7 +66,9 @@ class LockTable:
             return [answer(request, Result.EINTR)] if self._dequeue(request) else []
         if op is Op.TEST:
             return [answer(request._replace(lock=self._test(lock)))]
-        if not any(self.conflicts(lock)):
+        if self.postpones(request):
+            self._woken[_key(request)] = request
+        elif not any(self.conflicts(lock)):
             if lock.ino in self.waiting and any(held.mode != lock.mode for held in self.within(lock)):
                 self._wake(lock.ino)
             self.put(lock)
@@ -73,6 +78,10 @@ class LockTable:
         self.enqueue(request)
         self._unsearched[_key(request)] = request
         return self._check_waiters()
+
+    def postpones(self, request: FileLockMessage) -> bool:
+        """Return True if a request would become a waiter without a check, because this turn has cost enough."""
+        return self.effort >= TURN_STEPS and request.op is Op.WAIT and not request.is_unlock
 
     def resume(self) -> list[FileLockMessage]:
         """Begin a new turn, and continue to check the waiters."""
@@ -96,9 +105,15 @@ class LockTable:
         if lock.mode == UNLOCKED:
             return
         owners = self.held.get(lock.ino, {})
-        if len(owners) > FEW_OWNERS and lock.ino not in self._indexes:
-            self._indexes[lock.ino] = Intervals(self.of_file(lock.ino))
-        for owner in self._indexes[lock.ino].rivals(lock) if len(owners) > FEW_OWNERS else owners:
+        rivals: Iterable[Owner] = owners
+        if len(owners) > FEW_OWNERS:
+            own = len(self.of_owner(lock))  # the index passes these too
+            self.effort += own
+            if len(owners) * _LOCKS_PER_OWNER > own:
+                if lock.ino not in self._indexes:
+                    self._indexes[lock.ino] = Intervals(self.of_file(lock.ino))
+                rivals = self._indexes[lock.ino].rivals(lock)
+        for owner in rivals:
             if (held := self._conflict(lock, owner)) is not None:
                 yield held
 
@@ -225,7 +240,7 @@ class LockTable:
         return blocker is not None
 
     def _find_blocker(self, lock: Lock) -> Lock | None:
-        self.effort += FEW_OWNERS + len(self.of_owner(lock))  # the index also passes the waiter's own locks
+        self.effort += FEW_OWNERS
         return next(self.conflicts(lock), None)
 
     def _wake(self, ino: int) -> None:

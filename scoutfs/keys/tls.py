@@ -41,6 +41,7 @@ class KeyedStream(trio.abc.HalfCloseableStream):
         self._chosen = key
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
+        self._unsent = b""
         self._is_ready = trio.Event()
         self.key_id: int | None = None
         """ID of the key in use, once the handshake has completed."""
@@ -83,16 +84,25 @@ class KeyedStream(trio.abc.HalfCloseableStream):
         """Encrypt and send all of `data`, once the handshake has completed."""
         if self.key_id is None:
             await self._is_ready.wait()
+        if not self.send_nowait(data):
+            records, self._unsent = self._unsent, b""
+            await self._transport.send_all(records)
+
+    def send_nowait(self, data: bytes | bytearray | memoryview) -> bool:
+        """Encrypt `data` and send as much as the socket takes.  If that is not all, return False, and keep the rest.
+
+        The next call of `send_all` sends the rest, even without further data.  The handshake must have completed.
+        """
         try:
-            self._tls.write(data)
-            records = self._outgoing.read()
-            sent = self._raw.send(records)
+            if data:
+                self._tls.write(data)
+            self._unsent += self._outgoing.read()
+            self._unsent = self._unsent[self._raw.send(self._unsent) :]
         except BlockingIOError:
-            sent = 0
+            pass
         except OSError as error:
             raise _failure(error) from error
-        if sent < len(records):
-            await self._transport.send_all(records[sent:])
+        return not self._unsent
 
     async def wait_send_all_might_not_block(self) -> None:
         """Wait until the socket's send buffer has room."""

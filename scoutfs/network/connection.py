@@ -142,6 +142,12 @@ class Connection:
         self._greeting = b""
         self._finishing = False
         self._work = trio.Event()
+        self._is_idle = False
+        """True while the writer is waiting for work, and has none."""
+        self._is_reading = False
+        """True while a chunk of input is being handled.  The responses to all of its messages are sent together."""
+        self._has_rest = False
+        """True if the stream still has a part of what `flush` gave it."""
         self._scope = trio.CancelScope()
 
     def __str__(self) -> str:
@@ -207,8 +213,20 @@ class Connection:
 
     def wake(self) -> None:
         """Wake the writer if there is something to send."""
-        if self._greeting or self._finishing or (self.session is not None and self.session.has_unsent):
+        if self._has_messages or self._greeting or self._finishing or self._has_rest:
+            self._is_idle = False
             self._work.set()
+
+    def flush(self) -> None:
+        """Send from the calling task what is possible without waiting, which saves a turn of the event loop."""
+        stream = self._stream
+        if self._is_idle and self._has_messages and isinstance(stream, KeyedStream) and (batch := self._next()).data:
+            try:
+                self._has_rest = not stream.send_nowait(batch.data)
+                self._count_sent(batch)
+            except trio.BrokenResourceError as error:
+                self._send_failed(error)
+        self.wake()
 
     def close(self, reason: str) -> None:
         """Close the connection immediately, without sending queued messages."""
@@ -224,6 +242,10 @@ class Connection:
         self._scope.deadline = trio.current_time() + LINGER
         self.wake()
 
+    @property
+    def _has_messages(self) -> bool:
+        return not self._is_reading and self.session is not None and self.session.has_unsent
+
     async def _read(self, on_frame: OnFrame) -> None:
         try:
             while data := await self._stream.receive_some(_CHUNK):
@@ -231,11 +253,16 @@ class Connection:
                 if self._finishing:
                     continue
                 self._decoder.feed(bytes(data))
+                self._is_reading = True
                 while not self.closed and not self._finishing and (frame := self._decoder.next_frame()) is not None:
                     self._counters.add("net_recv_messages")
                     handling = on_frame(frame)
                     if handling is not None:
+                        self._is_reading = False
+                        self.wake()
                         await handling
+                self._is_reading = False
+                self.flush()
             self.reason = self.reason or "closed by the peer"
         except FormatError as error:
             self._counters.add("net_recv_invalid_message")
@@ -247,18 +274,26 @@ class Connection:
     async def _write(self) -> None:
         try:
             while True:
-                while (batch := self._next()).data:
+                while (batch := self._next()).data or self._has_rest:
+                    self._has_rest = False
                     await self._stream.send_all(batch.data)
-                    self._counters.add("net_send_bytes", len(batch.data))
-                    self._counters.add("net_send_messages", batch.messages)
+                    self._count_sent(batch)
                 if self._finishing:
                     await self._stream.send_eof()
                     return
                 self._work = trio.Event()
+                self._is_idle = True
                 await self._work.wait()
         except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
-            self._counters.add("net_send_error")
-            self.close(_reason(error))
+            self._send_failed(error)
+
+    def _count_sent(self, batch: Transmission) -> None:
+        self._counters.add("net_send_bytes", len(batch.data))
+        self._counters.add("net_send_messages", batch.messages)
+
+    def _send_failed(self, error: BaseException) -> None:
+        self._counters.add("net_send_error")
+        self.close(_reason(error))
 
     def _next(self) -> Transmission:
         """Return the next batch to send, starting with the greeting.

@@ -5,7 +5,8 @@ duplicates, and resends everything pending on the next socket.  A `ClientSession
 on to the next server after a failover.  A server keeps one `ServerSession` per client and term, to which sockets are
 attached and detached.
 
-Queueing never fails or blocks.  While a socket is attached, the caller transmits whatever `take` returns.
+Queueing never fails or blocks.  While a socket is attached, the caller transmits whatever `take` returns,
+as soon as `has_unsent` is true.
 """
 
 from collections import Counter, deque
@@ -92,6 +93,7 @@ class Session:
         self._requests: dict[int, int] = {}  # by id, the seq of each of our unanswered requests
         self._responses: deque[int] = deque()  # seqs of our unacknowledged responses, oldest first
         self._unsent: deque[int] = deque()  # seqs not yet sent on the current socket
+        self._unhurried = 0  # how many of them may wait for another message
         # Both counters are indexed by whether the command is LOCK.
         self._unanswered = Counter[bool]()  # the peer's requests that we have not answered
         self._unacknowledged = Counter[bool]()  # our responses that the peer has not acknowledged
@@ -114,8 +116,13 @@ class Session:
         if seq is not None:
             self._open.pop(seq, None)
 
-    def respond(self, request: PeerRequest, payload: bytes = b"", error: NetError = NetError.NONE) -> bool:
-        """Queue the response to a request; returns False if the request came from an earlier server."""
+    def respond(
+        self, request: PeerRequest, payload: bytes = b"", error: NetError = NetError.NONE, *, may_wait: bool = False
+    ) -> bool:
+        """Queue the response to a request; returns False if the request came from an earlier server.
+
+        may_wait: True if no program waits for the response, so that it can travel with the next message
+        """
         if request.epoch != self.epoch:
             return False
         about_lock = request.command is Command.LOCK
@@ -123,6 +130,7 @@ class Session:
         self._unacknowledged[about_lock] += 1
         payload = b"" if error else payload
         self._responses.append(self._queue(_Queued(request.command, request.id, payload, True, error)))
+        self._unhurried += may_wait
         return True
 
     def take(self, limit: int = BATCH) -> Transmission:
@@ -132,6 +140,7 @@ class Session:
         """
         parts: list[bytes] = []
         messages = 0
+        self._unhurried = 0
         while self.attached and self._unsent and messages < limit:
             seq = self._unsent.popleft()
             queued = self._open.get(seq)
@@ -152,8 +161,8 @@ class Session:
 
     @property
     def has_unsent(self) -> bool:
-        """True if `take` may return messages."""
-        return self.attached and bool(self._unsent)
+        """True if it is time to call `take`.  Responses that may wait count only once they fill a batch."""
+        return self.attached and len(self._unsent) > min(self._unhurried, BATCH - 1)
 
     @property
     def waiting(self) -> tuple[int, ...]:
@@ -229,6 +238,7 @@ class Session:
         """Attach a socket whose greeting was accepted; everything pending is sent again, in the original order."""
         self.attached = True
         self._unsent = deque(self._open)
+        self._unhurried = 0
 
     def detach(self) -> None:
         """Detach the socket; pending messages are kept."""

@@ -1,15 +1,19 @@
 """File locks of real clients and servers: failover, leases, interrupted calls, and peers without the extension."""
 
 import errno
+from collections.abc import Iterable
 
 import pytest
 import trio
 
+from scoutfs.client.connection import client, renewals
 from scoutfs.client.connection.file_locks import FileLocks
 from scoutfs.file_locks import table
-from scoutfs.file_locks.stream import WINDOW
-from scoutfs.format.file_locks import EXCLUSIVE, SHARED, UNLOCKED, Lock, Op, Owner
+from scoutfs.file_locks.stream import WINDOW, Stream
+from scoutfs.format.file_locks import EXCLUSIVE, SHARED, UNLOCKED, FileLockMessage, Lock, Op, Owner
 from scoutfs.format.net import EXTENSIONS, GreetingFlag
+from scoutfs.network.connection import Connection
+from scoutfs.network.session import Transmission
 from scoutfs.server import service
 from tests.world import steps
 from tests.world.machine import Machine
@@ -215,3 +219,57 @@ def test_waiters_that_exceed_one_turn_are_granted_in_the_next_ones(
     world.sleep(SETTLING)
     assert all(waiter.has_ended for waiter in waiters)
     assert len(locks.state.table.of_file(7)) == len(waiters)
+
+
+@pytest.mark.parametrize(("older", "packets", "messages"), [("", 3, 4), ("server", 4, 8), ("client", 4, 8)])
+@simulated
+def test_a_lock_that_alternates_takes_few_messages(
+    world: World, monkeypatch: pytest.MonkeyPatch, older: str, packets: int, messages: int
+) -> None:
+    if older:
+        module = service if older == "server" else client
+        monkeypatch.setattr(module, "EXTENSIONS", EXTENSIONS ^ GreetingFlag.LOCK_ANSWERS)
+    _, *hosts = start(world, 2)
+    sent: list[Transmission] = []
+    turns = WINDOW
+
+    def take_turns(count: int) -> None:
+        for turn in range(count):
+            assert [result(hosts[turn % 2], 7, mode, Op.WAIT) for mode in (EXCLUSIVE, UNLOCKED)] == [0, 0]
+            world.sleep(SETTLING / 10)
+
+    take_turns(2)
+    monkeypatch.setattr(Connection, "_count_sent", lambda connection, batch: sent.append(batch))
+    take_turns(turns)
+    assert (round(len(sent) / turns), round(sum(batch.messages for batch in sent) / turns)) == (packets, messages)
+    world.sleep(2 * renewals.INTERVAL)
+    assert not any(locks_of(host).state.uses(7) for host in hosts), "the renewal of the lease brings the last answer"
+
+
+@simulated
+def test_an_answer_does_not_overtake_those_that_wait_for_the_window(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader, host = start(world, 1)
+    locks = locks_of(host)
+    assert result(leader, 7) == 0
+    waiter = host.inside.start(request, locks, 7, EXCLUSIVE, Op.WAIT)
+    world.sleep(SETTLING)
+    send = Stream.send
+
+    def send_unless_to_a_node(self: Stream, messages: Iterable[FileLockMessage] = ()) -> None:
+        """Act as if the server's windows were full."""
+        if self in (locks._stream, locks_of(leader)._stream):
+            send(self, messages)
+        else:
+            self._queued += messages
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Stream, "send", send_unless_to_a_node)
+        assert result(leader, 7, UNLOCKED) == 0
+        world.sleep(SETTLING)
+        later = host.inside.start(request, locks, 7, SHARED)
+        world.sleep(SETTLING)
+    assert result(host, 7, op=Op.TEST) == 0
+    assert [waiter.result(), later.result()] == [0, 0]
+    assert [lock.mode for lock in locks.state.table.of_file(7)] == [SHARED]

@@ -8,6 +8,7 @@ import pytest
 
 from scoutfs.file_locks import node_side, server_side
 from scoutfs.file_locks import table as tables
+from scoutfs.file_locks.intervals import Intervals
 from scoutfs.file_locks.node_side import NodeFileLocks
 from scoutfs.file_locks.server_side import ServerLocks
 from scoutfs.format.file_locks import EXCLUSIVE, SHARED, UNLOCKED, FileLockMessage, Lock, Op, Owner, Result
@@ -244,19 +245,24 @@ def test_a_release_in_flight_is_taken_into_account():
     assert world.results == [Result.OK] * 4
 
 
-def test_a_downgrade_whose_response_was_lost_is_applied_first_after_a_failover():
+@pytest.mark.parametrize("downgrade", [Op.TRY, Op.WAIT])
+def test_a_downgrade_whose_response_was_lost_is_applied_first_after_a_failover(downgrade: Op):
     world = World()
     world.settle()
     for op, rid, mode in ((Op.TRY, 1, EXCLUSIVE), (Op.WAIT, 2, SHARED)):
         world.call(op, Lock(7, Owner(rid), mode, 0, 0))
         world.settle()
-    world.call(Op.TRY, Lock(7, Owner(1), SHARED, 0, 1))
+    world.call(downgrade, Lock(7, Owner(1), SHARED, 0, 1))
     world.step(1, is_up=True)
     world.step(2, is_up=False)
     world.fail_over()
     world.call(Op.TRY, Lock(7, Owner(3), EXCLUSIVE, 1, 1))
     for _ in range(3):
         world.step(3, is_up=True)
+    world.server.resume = lambda: setattr(world.server.table, "effort", tables.TURN_STEPS)  # every turn is busy
+    for rid in [1, 2] * 5:
+        world.step(rid, is_up=True)
+    del world.server.resume
     world.settle()
     world.check_exclusion()
     assert world.results[-2:] == [Result.OK, Result.EAGAIN]
@@ -322,3 +328,56 @@ def test_killed_waiters_pass_the_locks_of_their_owner_only_once(monkeypatch: pyt
     world.collect()
     world.settle()
     assert world.server.table.of_owner(held[0]) == held
+
+
+def with_many_locks(count: int, waiters: int) -> tuple[World, list[FileLockMessage]]:
+    """Return a world in which one owner has locks and waiters, and many owners of another mount have a lock each."""
+    world = World()
+    world.settle()
+    others = [Lock(7, Owner(2, nr), SHARED, 1000 + nr, 1000 + nr) for nr in range(2 * tables.FEW_OWNERS)]
+    for lock in *others, *(Lock(7, Owner(1), SHARED, 2 * nr, 2 * nr) for nr in range(count)):
+        world.call(Op.TRY, lock)
+        world.settle()
+    requests = [world.mounts[1].request(Op.WAIT, Lock(7, Owner(1), EXCLUSIVE)) for _ in range(waiters)]
+    world.collect()
+    world.settle()
+    return world, requests
+
+
+def test_the_waiters_that_a_failover_repeats_are_checked_in_several_turns(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(tables, "TURN_STEPS", 1000)
+    world, requests = with_many_locks(100, 100)
+    world.fail_over()
+    searches = []
+    rivals = Intervals.rivals
+    monkeypatch.setattr(Intervals, "rivals", lambda index, lock: searches.append(lock) or rivals(index, lock))
+    while not world.server.table.waiting:
+        for rid in world.mounts:
+            world.step(rid, is_up=True)
+    assert len(searches) < len(requests) / 2
+    world.settle()
+    assert all(map(world.server.table.is_checked, requests))
+
+
+def test_a_killed_call_that_was_still_waiting_costs_one_message():
+    world, requests = with_many_locks(100, 3)
+    before = world.sent.total()
+    for request in requests:
+        world.mounts[1].end(request, None)
+    world.collect()
+    world.settle()
+    assert world.sent.total() - before == len(requests)
+    assert len(world.server.table.of_owner(requests[0].lock)) == 100
+
+
+def test_the_grant_of_a_killed_call_does_not_refuse_a_later_call_on_its_host():
+    world = World()
+    world.settle()
+    for rid in (2, 3):
+        world.call(Op.TRY, Lock(7, Owner(rid), SHARED, 3, 3))
+        world.settle()
+    world.call(Op.WAIT, Lock(7, Owner(1, 1), EXCLUSIVE, 0, 0))
+    world.kill(Owner(1, 1))
+    world.call(Op.TRY, Lock(7, Owner(1, 2), EXCLUSIVE, 0, 0))
+    world.settle()
+    assert world.results[-1] is Result.OK

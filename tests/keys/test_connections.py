@@ -17,8 +17,9 @@ from scoutfs.keys.current import CurrentKeys
 from scoutfs.keys.ring import KeyRing, SharedKey
 from scoutfs.keys.tls import KeyedStream, Unauthenticated
 from scoutfs.network.connection import Connection
-from scoutfs.network.framing import Frame
+from scoutfs.network.framing import Frame, Side
 from scoutfs.network.listener import UNGREETED_MAX, Listener, listen
+from scoutfs.network.session import ServerSession
 from scoutfs.network.socket_owners import PeerCheck
 from tests.keys.rings import NEW, OLD, OTHER, holding
 from tests.quorum.members import until
@@ -119,6 +120,26 @@ async def test_every_server_key_is_accepted_and_traffic_is_encrypted(used: Share
         assert await greet(transport, used)
         assert transport.sent.startswith(opening(used) + b"\x16\x03")
         assert PAYLOAD[:8] not in transport.sent
+
+
+async def test_a_flush_into_a_full_socket_is_completed():
+    async with serving(OLD) as server, trio.open_nursery() as nursery:
+        stream = KeyedStream(await server.connect(), holding(OLD), OLD)
+        # The server returns each request, so this end has to read like a server.
+        connection = Connection(stream, Side.SERVER, Counters(), SlotAddress(KNOWN, 1), SlotAddress(KNOWN, 2))
+        session = ServerSession(1)
+        returned: list[Frame] = []
+        connection.greet(GREETING)
+        nursery.start_soon(connection.run, returned.append)
+        await until(lambda: returned, 20)
+        session.attach()
+        connection.attach(session)
+        for payload in b"first", b"second":
+            session.request(Command.FILE_LOCKS, payload)
+            connection.flush()
+            assert not session.has_unsent
+            await until(lambda payload=payload: returned[-1].payload == payload, 20)
+        connection.close("done")
 
 
 async def test_plain_text_and_another_key_are_refused():

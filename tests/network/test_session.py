@@ -282,6 +282,23 @@ def test_abandoning_returns_every_pending_request() -> None:
     assert sent(c) == []
 
 
+def test_responses_that_may_wait_travel_with_the_next_message_or_as_a_full_batch() -> None:
+    s = ServerSession(1)
+    s.attach()
+
+    def respond(count: int) -> None:
+        for id in range(1, count + 1):
+            s.respond(PeerRequest(Command.FILE_LOCKS, id, b""), may_wait=True)
+
+    respond(BATCH - 1)
+    assert sent(s) == []
+    respond(1)
+    assert len(sent(s)) == BATCH
+    respond(1)
+    s.request(Command.STATFS)
+    assert [frame.header.command for frame in sent(s)] == [Command.FILE_LOCKS, Command.STATFS]
+
+
 def test_a_batch_is_bounded() -> None:
     c = ClientSession()
     greet(c, 7)

@@ -147,7 +147,7 @@ class Client:
         """Function that returns for how many seconds a fault on this node has been causing writes to fail."""
         self.load_pages = PagedDocument(dict)
         """The report on this node's load, for the server."""
-        self._requests = PendingRequests(self._session, self._wake, self._aborted)
+        self._requests = PendingRequests(self._session, self._wake, self._flush, self._aborted)
         self._usable = trio.Event()
         self.tried = trio.Event()
         """Event that is set when the first attempt to reach a server has succeeded or failed."""
@@ -384,10 +384,10 @@ class Client:
         if not self._requests.is_abandoned:
             self._requests.send(command, payload)
 
-    def answer(self, request: PeerRequest, payload: bytes) -> None:
-        """Respond to a request from the server.  The response is dropped if there has been a failover since."""
+    def answer(self, request: PeerRequest, payload: bytes, *, may_wait: bool = False) -> None:
+        """Respond to the server; see `Session.respond`.  The response is dropped if there has been a failover since."""
         if not self._requests.is_abandoned:
-            self._session.respond(request, payload)
+            self._session.respond(request, payload, may_wait=may_wait)
             self._wake()
 
     async def _ask[Answer](self, command: Command, parse: Callable[[bytes], Answer]) -> Answer:
@@ -404,6 +404,10 @@ class Client:
     def _wake(self) -> None:
         if self._connection is not None:
             self._connection.wake()
+
+    def _flush(self) -> None:
+        if self._connection is not None:
+            self._connection.flush()
 
     async def _say_farewell(self) -> None:
         try:
@@ -636,11 +640,11 @@ class Client:
         received = connection.receive(frame)
         if received is not None and received.command is Command.FILE_LOCKS and self.file_locks is not None:
             if isinstance(received, PeerRequest):
-                self.answer(received, b"")
-                self.file_locks.received(received.payload)
+                self.answer(received, b"", may_wait=True)
             else:
                 self._requests.deliver(received)
                 self.file_locks.acknowledged(received.id)
+            self.file_locks.received(received.payload)
         elif isinstance(received, PeerRequest):
             if (payload := self._response_to(received)) is not None:
                 self._session.respond(received, payload)

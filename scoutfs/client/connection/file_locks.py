@@ -71,7 +71,7 @@ class FileLocks:
         self._log = log
         self.wait_for_releases: Callable[[int], Awaitable[None]] = lambda ino: trio.lowlevel.checkpoint()
         self.state = NodeFileLocks(rid)
-        self._stream = Stream(partial(requests.send, Command.FILE_LOCKS))
+        self._stream = self._new_stream()
         self._calls: dict[int, _Call] = {}
         """Requests that are waiting for an answer, by request ID."""
         self._pings: list[FileLockMessage] = []
@@ -187,7 +187,7 @@ class FileLocks:
         is_served: False if the server does not support file locks, or if the client is shutting down
         """
         self._requests.forget(self._stream.in_flight)
-        self._stream = Stream(partial(self._requests.send, Command.FILE_LOCKS))
+        self._stream = self._new_stream()
         self._pings.clear()
         self._room.unpark_all()
         self._has_complained = False
@@ -195,7 +195,7 @@ class FileLocks:
         self._flush()
 
     def received(self, payload: bytes) -> None:
-        """Handle a FILE_LOCKS request from the server.  Raises FormatError if it is malformed."""
+        """Handle the payload of the server's FILE_LOCKS request or response.  Raises FormatError."""
         for message in parse_messages(payload):
             if message.op is Op.PING:
                 self._pings.append(message)
@@ -232,6 +232,9 @@ class FileLocks:
         if call.answer.result is Result.OK or not self.state.is_served:
             await self._renewals.wait_valid()
         return call.answer
+
+    def _new_stream(self) -> Stream:
+        return Stream(partial(self._requests.send, Command.FILE_LOCKS, at_once=True))
 
     def _flush(self) -> None:
         """Send the state machine's outgoing messages, and deliver its answers to the waiting tasks."""

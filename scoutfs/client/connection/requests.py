@@ -52,14 +52,20 @@ class PendingRequests:
     """Unanswered requests of a session, and the tasks waiting for them.  Must be used from a single trio event loop.
 
     wake: prompts the current connection, if any, to send the queued messages
+    flush: the same, but at once
     aborted: maps the default error for an aborted request to the error that is actually raised
     """
 
     def __init__(
-        self, session: ClientSession, wake: Callable[[], None], aborted: Callable[[ScoutfsError], ScoutfsError]
+        self,
+        session: ClientSession,
+        wake: Callable[[], None],
+        flush: Callable[[], None],
+        aborted: Callable[[ScoutfsError], ScoutfsError],
     ) -> None:
         self._session = session
         self._wake = wake
+        self._flush = flush
         self._aborted = aborted
         self._waiters: dict[int, _Waiter] = {}
         self._shared = {command: _SharedResponse() for command in _SHARED}
@@ -110,11 +116,17 @@ class PendingRequests:
         self._waiters[self._session.request(command, payload)] = _Waiter(command, False, ignored=True)
         self._wake()
 
-    def send(self, command: Command, payload: bytes) -> int:
-        """Send a request without waiting, and return its ID.  The caller of `deliver` has to handle the response."""
+    def send(self, command: Command, payload: bytes, *, at_once: bool = False) -> int:
+        """Send a request without waiting, and return its ID.  The caller of `deliver` has to handle the response.
+
+        at_once: True if it need not share a packet with the other requests of this turn of the event loop
+        """
         id = self._session.request(command, payload)
         self._sent[id] = trio.current_time(), command
-        self._wake()
+        if at_once:
+            self._flush()
+        else:
+            self._wake()
         return id
 
     def forget(self, ids: Iterable[int]) -> None:

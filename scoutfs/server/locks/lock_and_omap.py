@@ -9,9 +9,9 @@ from functools import partial
 
 import trio
 
-from scoutfs.file_locks.server_side import ServerLocks
+from scoutfs.file_locks.server_side import ServerLocks, only_confirm_unlocks
 from scoutfs.file_locks.stream import Stream
-from scoutfs.format.file_locks import FileLockMessage, parse_messages
+from scoutfs.format.file_locks import MESSAGES_MAX, FileLockMessage, build_messages, parse_messages
 from scoutfs.format.keys import Key
 from scoutfs.format.net import Command, GreetingFlag
 from scoutfs.locks.messages import LockMessage, parse_recovered
@@ -44,6 +44,7 @@ class LockAndOmapService:
         self.file_locks = ServerLocks(recovering)
         self._resume_due = trio.Event()
         self._streams: dict[int, Stream] = {}
+        self._answered_in_responses: set[int] = set()  # the nodes with the extension LOCK_ANSWERS
         self._recovering = recovering
         self._lost: set[int] = set()  # those of `recovering` that will send no greeting
         self._maps = {command: OpenInoMaps(command) for command in omap.NEEDED_FLAGS}
@@ -67,6 +68,8 @@ class LockAndOmapService:
         """
         if address is not None and (session := self._session(rid)) is not None:
             self._streams[rid] = Stream(partial(session.request, Command.FILE_LOCKS))
+            if GreetingFlag.LOCK_ANSWERS in shared:
+                self._answered_in_responses.add(rid)
         self.file_locks.greeted(rid, address)
         self._send_file_locks()
         self._send_locks(self.locks.greeted(rid))
@@ -81,10 +84,17 @@ class LockAndOmapService:
 
     def file_lock_messages(self, rid: int, session: ServerSession, request: PeerRequest) -> None:
         """Handle FILE_LOCKS, unless the node has left.  On FormatError, the caller must close the connection."""
-        session.respond(request)
-        if rid in self._streams:
-            for message in parse_messages(request.payload):
-                self.file_locks.received(rid, message)
+        messages: list[FileLockMessage] = []
+        answers: list[FileLockMessage] = []
+        try:
+            if rid in self._streams:
+                messages = parse_messages(request.payload)
+                for message in messages:
+                    self.file_locks.received(rid, message)
+                if rid in self._answered_in_responses and not self._streams[rid].has_backlog:
+                    answers = self.file_locks.take(rid, MESSAGES_MAX)
+        finally:
+            session.respond(request, build_messages(answers), may_wait=only_confirm_unlocks(answers, messages))
         self._send_file_locks()
 
     async def resume_file_locks(self, wake: Callable[[], None]) -> None:
@@ -143,6 +153,7 @@ class LockAndOmapService:
             self._lost.add(rid)
         self._send_locks(self.locks.leave(rid, kept))
         self._streams.pop(rid, None)
+        self._answered_in_responses.discard(rid)
         self.file_locks.leave(rid)
         self._send_file_locks()
         for command, maps in self._maps.items():
