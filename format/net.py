@@ -97,7 +97,6 @@ class GreetingFlag(IntFlag):
     FAREWELL = 1
     QUORUM = 2
     LOAD = 1 << 36
-    LOCK_ANSWERS = 1 << 36
     COMMIT_LOGS = 1 << 40
     SPACE = 1 << 44
     NOTICES = 1 << 46
@@ -110,6 +109,7 @@ class GreetingFlag(IntFlag):
     RECALLS = 1 << 52
     TRIM = 1 << 53
     FAULTS = 1 << 54
+    LOCK_ANSWERS = 1 << 56
     GROWTH = 1 << 57
     FILE_LOCKS = 1 << 58
     MEMBERS = 1 << 59

@@ -21,7 +21,6 @@ from scoutfs.fencing.registration import FenceOutcome, HostIdentity, LocalFencer
 from scoutfs.host.addresses import is_local
 from scoutfs.host.workers import offload
 from scoutfs.log import Log
-from scoutfs.storage.device import DeviceError
 
 __all__ = [
     "FenceError",
@@ -142,6 +141,7 @@ class FenceRequests:
     fence_by_device: given a rid and its address, blocks until the devices permanently reject its writes; raises
         ScoutfsError
     test_storage: writes to both devices; blocks, and raises ScoutfsError
+    failed_flushes: returns `Health.failed_flushes` of the device with the fence records
     is_confirmed: returns True if a rid's death is confirmed on the device; blocks
     daemon_runs: returns False if no fence daemon is running on this host; must not block
     on_change: called in the event loop with each new `snapshot`
@@ -155,6 +155,7 @@ class FenceRequests:
         fencer: LocalFencer | None = None,
         fence_by_device: Callable[[int, str], None] | None = None,
         test_storage: Callable[[], None] = lambda: None,
+        failed_flushes: Callable[[], int] = lambda: 0,
         is_confirmed: Callable[[int], bool] | None = None,
         daemon_runs: Callable[[], bool] = lambda: True,
         on_change: Callable[[tuple[FenceView, ...]], None] | None = None,
@@ -166,6 +167,7 @@ class FenceRequests:
         self._daemon_runs = daemon_runs
         self._fence_by_device = fence_by_device
         self._test_storage = test_storage
+        self._failed_flushes = failed_flushes
         self._removals = 0  # calls of `fence_by_device` that have not returned
         self._is_confirmed = is_confirmed
         self._requests: dict[int, _Request] = {}
@@ -338,6 +340,7 @@ class FenceRequests:
             with suppress(ScoutfsError):
                 await offload(self._test_storage)
                 could_commit = True
+            failures = self._failed_flushes()
             try:
                 await self._call_to_end(partial(fence, request.rid, request.address))
                 self._log(
@@ -348,7 +351,7 @@ class FenceRequests:
                 if not request.shown:
                     self._log(logging.WARNING, f"cannot fence rid {request.rid:016x} by its key, retrying: {error}")
                 # A failed write of the record voids the commit in progress, so a slow one needs a longer pause.
-                pause = 2 * pause if could_commit and isinstance(error, DeviceError) else _KEY_RETRY_INTERVAL
+                pause = 2 * pause if could_commit and self._failed_flushes() > failures else _KEY_RETRY_INTERVAL
             request.shown = True
             self._publish()
             if not request.fenced:

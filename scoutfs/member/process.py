@@ -430,6 +430,7 @@ class _Member:
             fencer=self._fencer,
             fence_by_device=None if key is None else partial(self._fence_by_device, key),
             test_storage=volume.probe_writes,
+            failed_flushes=lambda: volume.data.health.failed_flushes,
             is_confirmed=lambda rid: is_confirmed(volume.meta, volume.fsid, volume.quorum_config, rid),
             daemon_runs=daemon.is_running,
             on_change=self._on_fences,
