@@ -245,11 +245,12 @@ class DirectoryLocks:
         """
         turnstile = self._token(directory)._replace(owner=Owner(self._locks.rid, TURNSTILE_OWNER, True), start=1, end=1)
         is_granted = False
+        has_passed = False
         async with trio.open_nursery() as nursery:
             nursery.start_soon(directory.cancel_when, lambda: not directory.is_used, nursery.cancel_scope)
             if directory.ino == ROOT_INO:
                 nursery.cancel_scope.relative_deadline = ROOT_TIMEOUT if self._locks.has_lease else 0
-            if await self._request(Op.WAIT, turnstile):
+            if has_passed := await self._request(Op.WAIT, turnstile):
                 try:
                     openers |= directory.openers
                     if is_due or openers:
@@ -257,7 +258,7 @@ class DirectoryLocks:
                 finally:
                     self._locks.release(directory.ino, turnstile.owner)
             nursery.cancel_scope.cancel()
-        if not openers:
+        if not has_passed:  # otherwise a later opener gets a request of its own
             openers |= directory.openers
         return is_granted
 
