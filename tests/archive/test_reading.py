@@ -297,8 +297,8 @@ def test_a_recall_seeks_only_to_blocks_that_are_not_already_in_flight(store: Sto
     volume = SimpleNamespace(extents=extents)
     inode = Inode._make([0] * len(Inode._fields))._replace(size=24 * MIB)
     with store.reader().open(file.record) as copy:
-        for start, _, _ in recall._all_pieces(volume, inode, copy, lambda: next(waited_for, None)):
-            staged.append(start)
+        for runs, _ in recall._all_pieces(volume, inode, copy, lambda: next(waited_for, None)):
+            staged += [start for start, _ in runs]
     assert [offset // MIB for offset in staged] == [*range(2, 16), 0, 1, *range(16, 24)]
 
 
