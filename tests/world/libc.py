@@ -393,6 +393,10 @@ def _install(scheduler: Scheduler) -> None:
         switch_process(old, new)
 
     scheduler.on_switch = redirect_errors
-    # These two would start real processes.
+    replace_helper_processes()
+
+
+def replace_helper_processes() -> None:
+    """Keep the nodes from starting real processes for ioctls and for F_GETLK."""
     workers.Worker = _Worker
     handlers._stand_in = lambda: 1

@@ -20,6 +20,7 @@ from scoutfs.mount.kernel_cache import inodes
 from tests.mount.requests import Failed
 from tests.world.commands import start_repair
 from tests.world.delays import Delays, TimedCalls
+from tests.world.libc import replace_helper_processes
 from tests.world.machine import Job, Machine, NodeHistory
 from tests.world.model import Model
 from tests.world.programs import Program, create_files
@@ -527,6 +528,8 @@ class Search:
             self._orders.append(self._jobs[-1])
 
     def _ioctl(self, host: Machine, name: str, number: int, argument: bytes) -> None:
+        replace_helper_processes()
+
         def call(calls: SystemCalls) -> None:
             host.note(name)
             with calls.opened("b/log", os.O_RDONLY) as file:
