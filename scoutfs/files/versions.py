@@ -10,6 +10,8 @@ from scoutfs.files.inode import AnyInode
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.format.inode import InodeFlag
 
+_OPEN = int(InodeFlag.OPEN_VERSION)  # operators of an IntFlag are slow, and each overwrite comes here
+
 
 def is_open(inode: AnyInode) -> bool:
     """Return True if the data version of a file is open.
@@ -17,7 +19,7 @@ def is_open(inode: AnyInode) -> bool:
     The kernel module ignores the flag, and may release blocks anyway.  A file with offline blocks therefore counts as
     closed, because staging them requires the version to stay the same.
     """
-    return bool(inode.flags & InodeFlag.OPEN_VERSION) and not inode.offline_blocks
+    return bool(inode.flags & _OPEN) and not inode.offline_blocks
 
 
 def begin_open(inode: InodeItem) -> None:
@@ -39,5 +41,5 @@ def set_mode(inode: InodeItem, mode: int) -> None:
 def close(inode: InodeItem) -> None:
     """Advance a file's data version and mark it closed, if it is currently open."""
     if is_open(inode):
-        inode.flags &= ~int(InodeFlag.OPEN_VERSION)
+        inode.flags &= ~_OPEN
         inode.next_data_version()

@@ -232,6 +232,8 @@ class DataAllocator:
 
     def is_new(self, blkno: int, count: int) -> bool:
         """Return True if all these blocks were free at the start of this transaction, and at its last record."""
+        if not self._taken:
+            return False
         last = blkno + count - 1
         start = max(bisect_left(self._taken, (blkno,)) - 1, 0)
         stop = bisect_left(self._taken, (blkno + count,))

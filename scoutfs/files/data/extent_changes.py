@@ -17,8 +17,8 @@ from scoutfs.metadata.extents import Changes, Find, MappedExtent, insertion, set
 
 _VALUE = struct.Struct("<QB7x")
 _EXTENT = FsType.DATA_EXTENT
-_UNWRITTEN = ExtentFlag.UNWRITTEN
-_OFFLINE = ExtentFlag.OFFLINE
+_UNWRITTEN = int(ExtentFlag.UNWRITTEN)
+_OFFLINE = int(ExtentFlag.OFFLINE)
 
 
 def extent_at(batch: WriteBatch, ino: int, block: int) -> DataExtent | None:

@@ -37,6 +37,8 @@ ALLOCATED_EXTENTS_MAX = 8
 ALLOCATED_BLOCKS_MAX = 32768
 """Maximum number of blocks in each extent that fallocate allocates."""
 
+_TRUNCATE = int(InodeFlag.TRUNCATE)
+
 
 class Written(NamedTuple):
     """Result of a write: the offset and length of the bytes written, and the updated inode."""
@@ -191,7 +193,7 @@ def check_changeable(inode: InodeItem) -> None:
         raise WrongType(f"inode {inode.ino} is not a regular file")
     if inode.retention:
         raise NotPermitted(f"inode {inode.ino} is retained")
-    if inode.flags & InodeFlag.TRUNCATE:
+    if inode.flags & _TRUNCATE:
         raise TruncatePending(inode.ino)
 
 
