@@ -4,6 +4,7 @@ The modules:
 
     loop                 entry point: the tasks that read requests
     dispatcher           decodes a request, runs its handler, and writes the reply
+    lane, extent_table   small direct reads that need no handler, and the extents by which they are served
     protocol             requests and replies as the handlers see them
     handlers             interfaces that the handlers implement
     init_flags           the features that we choose in FUSE_INIT

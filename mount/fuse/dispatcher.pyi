@@ -7,6 +7,8 @@ import trio
 
 from scoutfs.mount.fuse.load import Load
 
+OVERDUE: float
+
 def error_number(errors: Any, request: object, error: Exception) -> int: ...
 
 class Dispatcher:
@@ -31,6 +33,7 @@ class Dispatcher:
         direct: Any,
         backlog: Any = None,
         spool: Any = None,
+        lane: Any = None,
     ) -> None: ...
     def count(self, name: str) -> int: ...
     def read_requests(self, scope: trio.CancelScope) -> bool | Awaitable[None]: ...

@@ -9,6 +9,8 @@ A read that suspends only to wait for a fast device is *parked* instead, and nee
 (docs/internals/design.md#speed).  The dispatcher polls for parked reads during a short *turn*, in which no other task
 runs.  A sync that waits for one durable write is parked in the same way.  When reads or direct writes pile up, they
 wait in the `Backlog` before they start.
+
+A small direct read is first offered to the `Lane`, where it needs no handler.
 """
 
 cimport cython
@@ -177,6 +179,9 @@ BOUNDS = (
 )
 """Upper bounds in seconds of the latency histogram's buckets.  The last bucket is unbounded."""
 
+OVERDUE = 0.25
+"""Seconds between two searches for reads that have been in the lane for this long."""
+
 cdef double[BUCKETS - 1] bounds = BOUNDS
 cdef object new_tuple = tuple.__new__, NANOSECONDS = 1_000_000_000
 cdef object WOKEN = outcome.Value
@@ -257,6 +262,7 @@ cdef class Dispatcher:
     direct: `DirectReplies`
     backlog: `Backlog`, or None to start every request immediately
     spool: `Spool`, or None to keep the data of all writes in memory
+    lane: `Lane`, or None; it requires a backlog
     mapped: true while programs may have writable mappings of files; see `_is_direct`
     root_guard: `RootGuard`, or None
     caches_listings: Linux may cache listings, and the dispatcher answers opendir(3) itself, with the handle 0
@@ -278,7 +284,12 @@ cdef class Dispatcher:
     cdef uint64_t _control_ino
     cdef bytes _control_name
     cdef dict _rows, _named
-    cdef object _inflight, _errors, _direct, _backlog, _spool
+    cdef object _inflight, _errors, _direct, _backlog, _spool, _lane
+    cdef dict _in_lane  # `Lane.unanswered`
+    cdef object _lane_nursery  # that of `_watch_lane`, while it runs
+    cdef bint _lane_has_taken  # the lane has the request that was started last
+    cdef bint _is_flooded  # a user has filled their share of the lane, and the kernel's queue has not been empty since
+    cdef bint _is_batch  # more replies follow, so `DirectReplies` is flushed later
     cdef bint _has_deferred_write  # see `_drain`
     cdef int _suspended  # number of reads and writes that have a task
     cdef double _next_look  # after this time, requests go to the backlog until the kernel's queue is empty
@@ -290,11 +301,15 @@ cdef class Dispatcher:
     cdef list _parked
     cdef dict _parked_in_flight
 
-    def __init__(self, int fd, size_t max_write, handlers, control, inflight, errors, direct, backlog=None, spool=None):
+    def __init__(
+        self, int fd, size_t max_write, handlers, control, inflight, errors, direct, backlog=None, spool=None, lane=None
+    ):
         cdef _Row row
         self._fd, self._max_write, self._inflight, self._errors = fd, max_write, inflight, errors
         self._control_ino, self._control_name = control
-        self._backlog, self._spool = backlog, spool
+        self._backlog, self._spool, self._lane = backlog, spool, lane
+        if lane is not None:
+            lane.answer, self._in_lane = self._answer_lane, lane.unanswered
         self._direct, self._parked, self.turn = direct, [], TURN
         self._parked_in_flight, self.load = inflight.parked, Load()
         self.buffer, self.handles, self._rows, self._named = _Memory(max_write), {}, {}, {}
@@ -324,29 +339,66 @@ cdef class Dispatcher:
         Returns an awaitable if a handler has suspended and needs the current task; await it in `scope`.  Otherwise
         returns True, or False if the connection has ended.  Raises OSError.
         """
+        try:
+            return self._read_for_a_turn(scope)
+        finally:
+            self._flush_lane()
+
+    def dispatch(self, size_t size, scope):
+        """Start the request of `size` bytes in `buffer`, and keep reading requests while any reads are parked.
+
+        Returns an awaitable if a handler has suspended and needs the current task, and True otherwise.
+        """
+        self._is_flooded = False
+        try:
+            return self._dispatch(size, scope)
+        finally:
+            self._flush_lane()
+
+    cdef _read_for_a_turn(self, scope):
         cdef double patience = 0, end = _now() + TURN
         cdef ssize_t size
         cdef int error
-        while _has_request(self._fd, patience):
+        while self._await_request(patience, end):
             size = read_from(self._fd, self.buffer.base + self.buffer.start, self.buffer.end - self.buffer.start)
             error = errno.errno if size < 0 else 0
+            self._lane_has_taken = False
             if size > 0:
-                if (result := self.dispatch(size, scope)) is not True:
+                if (result := self._dispatch(size, scope)) is not True:
                     return result
             elif size == 0 or error == errno.ENODEV:
                 return False
             elif error not in (errno.EINTR, errno.EAGAIN, errno.ENOENT):  # the caller may have been killed
                 raise OSError(error, f"cannot read a FUSE request: {os.strerror(error)}")
-            if _now() >= end:
+            # The lane answers nothing while requests keep coming, so a flood soon fills it, and goes to the backlog.
+            if _now() >= end and not self._lane_has_taken:
                 break
             patience = PATIENCE
         return True
 
-    cpdef dispatch(self, size_t size, scope):
-        """Start the request of `size` bytes in `buffer`, and keep reading requests while any reads are parked.
+    cdef bint _await_request(self, double patience, double end) except -1:
+        """Return True if a request, or the end of the connection, arrives in time.  Serve the lane meanwhile."""
+        cdef pollfd[2] ready = [pollfd(self._fd, POLLIN, 0), pollfd(-1, POLLIN, 0)]
+        cdef double now
+        if poll(ready, 1, 0):
+            return True
+        self._is_flooded = False
+        if not self._in_lane:
+            return _has_request(self._fd, patience)
+        self._lane.flush()
+        # Like a parked read, the lane keeps the turn going, unless other tasks have work.  But it does not spin: on a
+        # busy host, each yield would give the processor away for a whole time slice.
+        ready[1].fd = self._lane.fd
+        while (now := _now()) < end + TURN:
+            if not _wait(ready, 2, end + TURN if now >= self.parks_from else now + PATIENCE, False):
+                break
+            if ready[1].revents:
+                self._lane.collect()
+            if ready[0].revents:
+                return True
+        return False
 
-        Returns an awaitable if a handler has suspended and needs the current task, and True otherwise.
-        """
+    cdef _dispatch(self, size_t size, scope):
         self._has_deferred_write = False
         result = self._start(size, scope)
         if self._has_deferred_write:
@@ -377,6 +429,10 @@ cdef class Dispatcher:
             return True
         try:
             request.arguments = self._decode(opcode, request)
+            if opcode == FUSE_READ and self._offer_to_lane(row, request, begun):
+                return True
+            if self._in_lane:
+                self._lane.submit()
             if self._has_to_wait(opcode, request, begun):
                 return self._defer(row, request, begun)
             result = self._handle(row, request)
@@ -479,6 +535,57 @@ cdef class Dispatcher:
                 latency if row.is_timed else 0,
             )
 
+    # -- the lane ------------------------------------------------------------------------------------------------------
+
+    cdef bint _offer_to_lane(self, _Row row, Request request, double begun) except -1:
+        """Return True if the lane has taken a READ, or if the backlog has because the user's share is full."""
+        if self._lane is None or request.pages or request.is_control or self._is_flooded:
+            return False
+        file = self.handles.get(request.arguments[0])
+        if file is None or self._is_direct(request) and not self._direct.has_room(_owner(request)):
+            return False
+        if not self._lane.has_room(request.uid):
+            self._is_flooded = True
+            return self._defer(row, request, begun)
+        self._lane_has_taken = self._lane.take(request, file, begun)
+        if self._lane_has_taken and self._lane_nursery is None:
+            self._lane_nursery = current_task().parent_nursery
+            self._lane_nursery.start_soon(interpreted, self._watch_lane)
+        return self._lane_has_taken
+
+    cdef int _flush_lane(self) except -1:
+        if self._in_lane:
+            self._lane.flush()
+        return 0
+
+    def _answer_lane(self, list reads):
+        """Reply to reads that have left the lane, or queue them for their handler if they have no result."""
+        cdef _Row row = self._rows[FUSE_READ]
+        cdef Request request
+        self._is_batch = True
+        for read in reads:
+            request = read.request
+            try:
+                if (data := read.result()) is None:
+                    self._defer(row, request, read.begun, self._lane_nursery)
+                    continue
+                self._reply(DATA, request, data)
+            except Exception as error:
+                self._fail(row, request, error)
+            self._answered(row, request, read.begun)
+        self._is_batch = False
+        self._direct.flush()
+
+    async def _watch_lane(self):
+        """Move slow reads to tasks, where they are shown and can be killed.  Until then, keep the session going."""
+        try:
+            while self._in_lane:
+                await trio.sleep(OVERDUE)
+                self._lane.give_up_overdue()
+        finally:
+            self._lane_nursery = None
+            self._in_lane.clear()  # after a cancellation
+
     # -- backlog -------------------------------------------------------------------------------------------------------
 
     cdef bint _has_to_wait(self, uint32_t opcode, Request request, double now) except -1:
@@ -506,7 +613,7 @@ cdef class Dispatcher:
         # prefetcher would take the reader for a random one, and drop its data.
         return self._backlog.has_inode(request.ino) or self._backlog.is_congested()
 
-    cdef _defer(self, _Row row, Request request, double begun):
+    cdef _defer(self, _Row row, Request request, double begun, nursery=None):
         cdef _Deferred deferred = _Deferred.__new__(_Deferred)
         deferred.dispatcher, deferred.row, deferred.request, deferred.begun = self, row, request, begun
         request.scope = trio.CancelScope()
@@ -515,7 +622,7 @@ cdef class Dispatcher:
             deferred.coroutine = self._handle(row, request)
             self._has_deferred_write = True
         self._inflight.add(request)
-        self._backlog.add(deferred, current_task().parent_nursery)
+        self._backlog.add(deferred, nursery or current_task().parent_nursery)
         return True
 
     cdef _drain(self, scope):
@@ -607,6 +714,7 @@ cdef class Dispatcher:
                 break
             if (result := self._start(size, scope)) is not True:
                 return result
+        self._flush_lane()
         return True
 
     cdef int _end_turn(self) except -1:
@@ -843,7 +951,8 @@ cdef class Dispatcher:
         cdef iovec[3] parts = [iovec(&header, sizeof(header)), iovec(first, size), iovec(second, second_size)]
         if self._is_direct(request):
             data = PyMemoryView_FromMemory(<char*>first, size, PyBUF_READ) if size else b""
-            self._direct.send(_owner(request), request, (<char*>&header)[: sizeof(header)], data)
+            send = self._direct.queue if self._is_batch else self._direct.send
+            send(_owner(request), request, (<char*>&header)[: sizeof(header)], data)
             return 0
         # ENOENT and ENODEV are expected: the kernel forgets all requests when the connection ends.
         if writev(self._fd, parts, 3) < 0 and errno.errno not in (errno.ENOENT, errno.ENODEV):
@@ -896,18 +1005,19 @@ cdef bint _has_request(int fd, double patience) noexcept:
     return connection.revents != 0
 
 
-cdef bint _wait(pollfd* fds, int count, double deadline) noexcept:
+cdef bint _wait(pollfd* fds, int count, double deadline, bint spins=True) noexcept:
     """Return True if a descriptor becomes ready before `deadline`."""
     cdef double begun = _now(), now = begun, pause
     cdef timespec timeout
     with nogil:
         while now < deadline:
-            pause = deadline - now if now > begun + SPIN else 0
+            pause = deadline - now if now > begun + SPIN or not spins else 0
             timeout.tv_sec = <long>pause
             timeout.tv_nsec = <long>((pause - timeout.tv_sec) * 1e9)
             if ppoll(fds, count, &timeout, NULL) > 0:
                 break
-            sched_yield()  # the driver or the caller may need this processor
+            if spins:
+                sched_yield()  # the driver or the caller may need this processor
             now = _now()
     return now < deadline
 

@@ -51,6 +51,8 @@ class DirectReplies:
     def __init__(self, fuse: int) -> None:
         self._fuse = fuse
         self._writers: dict[Owner, _Writer] = {}
+        self._unwoken: dict[_Writer, None] = {}
+        """Writers that have got replies since the last `flush`."""
 
     async def read(self, owner: Owner, read: Callable[[], Awaitable[Buffer]]) -> Buffer:
         """Call `read` once the writer process for `owner` has room for a reply, and return the data.
@@ -71,11 +73,27 @@ class DirectReplies:
 
     def send(self, owner: Owner, request: Request, header: bytes, data: Buffer) -> None:
         """Queue a reply for the owner's writer process.  Does not block, and keeps no reference to `data`."""
+        self.queue(owner, request, header, data)
+        self.flush()
+
+    def queue(self, owner: Owner, request: Request, header: bytes, data: Buffer) -> None:
+        """Like `send`, but the process is woken only by `flush`, which must follow before any checkpoint."""
         key = self._key(owner)
-        if key not in self._writers:
-            self._writers[key] = _Writer(self._fuse)
-            trio.lowlevel.spawn_system_task(self._writers[key].run, lambda: self._writers.pop(key))
-        self._writers[key].add(request, header, data)
+        writer = self._writers.get(key)
+        if writer is None:
+            writer = self._writers[key] = _Writer(self._fuse)
+            trio.lowlevel.spawn_system_task(writer.run, partial(self._writers.pop, key))
+        writer.add(request, header, data)
+        self._unwoken[writer] = None
+
+    def flush(self) -> None:
+        """Wake the processes for the replies of `queue`."""
+        while self._unwoken:
+            self._unwoken.popitem()[0].flush()
+
+    def has_room(self, owner: Owner) -> bool:
+        """Return False if a user's reads have to wait for their writer process."""
+        return self._full_writer(owner) is None
 
     def pending(self) -> list[Request]:
         """Return the requests whose replies are still being written.  The kernel keeps their files open until then."""
@@ -111,6 +129,8 @@ class _Writer:
         """Numbers of the unused slots in the shared memory."""
         self._busy: dict[int, Request] = {}
         """The request in each slot whose reply the process has not yet acknowledged."""
+        self._unsent = bytearray()
+        """Numbers of the busy slots that the process has not been told of."""
         self._waiting: deque[tuple[Request, bytes]] = deque()
         """Replies that are waiting for a free slot, oldest first."""
         self._pause = trio.CancelScope()
@@ -123,15 +143,25 @@ class _Writer:
         """Lock that makes the reads which are waiting for room continue one at a time."""
 
     def add(self, request: Request, header: bytes, data: Buffer) -> None:
-        self._used_at = trio.current_time()
         if not self._free:  # saves a system call for most replies
             self.pending()
+            self._pass_on_waiting()
         if self._free and not self._waiting:
             self._pass_on(request, header, data)
         else:
             self._waiting.append((request, header + data))
             self.backlog += len(header) + len(data)
             self._pause.cancel()
+
+    def flush(self) -> None:
+        """Tell the process of the slots that have been filled."""
+        self._used_at = trio.current_time()
+        if self._unsent:
+            try:
+                self._socket.send(self._unsent)
+            except OSError:
+                self._socket.shutdown(socket.SHUT_RDWR)  # so that `run` notices the failure
+            self._unsent.clear()
 
     def pending(self) -> Iterable[Request]:
         """Free the slots whose replies have been written, and return the requests that still occupy a slot."""
@@ -170,14 +200,19 @@ class _Writer:
         """Pass replies to the process until it has been idle for `IDLE_TIMEOUT`.  Raises OSError if it has exited."""
         self._free = list(range(SLOTS_USED))
         while self._busy or self._waiting or trio.current_time() < self._used_at + IDLE_TIMEOUT:
-            while self._waiting and self._free:
-                self._pass_on(*self._next(), b"")
+            if self._waiting:
+                self._pass_on_waiting()
+                self.flush()
             with trio.move_on_after(CHECK_INTERVAL) as self._pause:
                 if self._waiting:
                     await trio.lowlevel.wait_readable(self._socket)
                 else:
                     await trio.sleep_forever()
             self._take_slots_back()
+
+    def _pass_on_waiting(self) -> None:
+        while self._waiting and self._free:
+            self._pass_on(*self._next(), b"")
 
     def _next(self) -> tuple[Request, bytes]:
         request, reply = self._waiting.popleft()
@@ -193,10 +228,7 @@ class _Writer:
         start = slot * SLOT_SIZE + len(header)
         self._memory[slot * SLOT_SIZE : start] = header
         self._memory[start : start + len(data)] = data
-        try:
-            self._socket.send(bytes([slot]))
-        except OSError:
-            self._socket.shutdown(socket.SHUT_RDWR)  # so that `run` notices the failure
+        self._unsent.append(slot)
 
     def _take_slots_back(self) -> None:
         with suppress(BlockingIOError):

@@ -6,6 +6,7 @@ The modules:
     directory, entries           directory listings
     scans                        scans of attributes and links, in steps
     open_file                    reads and writes of an open file
+    extent_tables                the extents that the lane gets for small direct reads
     write, allocating, zeroing   WRITE and FALLOCATE, and their effects on the kernel's pages
     write_order                  the appends that wait for earlier direct writes
     runner                       operations that may first have to finish a truncate or wait for data

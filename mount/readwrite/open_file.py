@@ -13,18 +13,15 @@ from scoutfs.client.volume.held_locks import HeldLock
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.data.extent_map import KnownExtents, Piece, read_map
 from scoutfs.files.data.extents import check_online
-from scoutfs.files.errors import NoDataSpace, NoSpace, OfflineError, QuotaExceeded
+from scoutfs.files.errors import NoDataSpace, NoSpace, QuotaExceeded
 from scoutfs.files.inode import BLOCK_SIZE, Inode, decode_inode
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import Items, fs_key
 from scoutfs.files.long_scans import Progress
-from scoutfs.files.store import inode_request
 from scoutfs.format.checksum import Buffer
 from scoutfs.format.keys import FsType
-from scoutfs.format.payloads import LockMode
-from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fuse.buffers import ZEROS
-from scoutfs.mount.fuse.prefetch import SMALLEST, FileView
+from scoutfs.mount.fuse.prefetch import FileView
 from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.fuse.spool import Spooled
 from scoutfs.mount.kernel_cache.inode_state import CACHES, CHANGES, MAPS
@@ -136,6 +133,8 @@ class ReadWriteOpenFile:
         if self._is_creator:
             self._runner.client.transactions.windows.finish(self.ino)
         self._cache.closed(self.ino, self._use, self.flushes)
+        if self._runner.tables.published and not self._cache.is_open(self.ino):
+            self._runner.tables.withdraw(self.ino)
 
     async def read(self, offset: int, size: int, *, pages: bool = False, pid: int = 0, uid: int = 0) -> Buffer:
         """Return `size` bytes at `offset`, or fewer at EOF.  Holes read as zeros.
@@ -148,17 +147,20 @@ class ReadWriteOpenFile:
         """
         # A read makes the kernel invalidate the atime.
         self._cache.directories.outdate(self.ino)
-        data = None
         if pages:
             data = await self._fill_cache(offset, size, pid, uid)
-        elif size < SMALLEST * BLOCK_SIZE:  # larger reads may have been prefetched
-            data = await self._read_unlocked(offset, size)
-        if data is None:
+        else:
             data = await self._read_once_staged(offset, size, False, pid, uid)
         if self._is_reader and self._noted is not self._inode:
             self._noted = self._inode
             self._runner.access_times.read(InodeItem(self._inode))
         return data
+
+    def was_read(self, inode: InodeItem) -> None:
+        """Record a read that the lane has served, as `read` does for its own."""
+        self._cache.directories.outdate(self.ino)
+        if self._is_reader:
+            self._runner.access_times.read(inode)
 
     def write(self, offset: int, data: Buffer | Spooled, request: Request) -> Awaitable[int]:
         """Write `data` at `offset`, and return the number of bytes written; see `Write.run`."""
@@ -198,36 +200,6 @@ class ReadWriteOpenFile:
             if error.errno in (errno.ENOSPC, errno.EDQUOT) or (pages and error.errno == errno.ENODATA):
                 await self._runner.backed.refused(pid, self.ino, offset, error)
             raise
-
-    async def _read_unlocked(self, offset: int, size: int) -> Buffer | None:
-        """Try a direct read without holding the cluster lock; return None if it has to be repeated under the lock.
-
-        Registering as a holder takes longer than the rest of a small read.  So neither a revocation nor a commit waits
-        for this read, and its blocks may belong to another file by the time the device reads them.  The data counts
-        only if the node still has the same grant and a valid lease afterwards, and has not freed or moved the blocks.
-        """
-        client = self._runner.client
-        generation = client.generation(self.ino)
-        if not generation:
-            return None
-        dirty_data = client.dirty_data
-        times_freed = dirty_data.times_freed
-        lock = inode_request(self.ino // LOCK_GROUP, LockMode.READ)
-        try:
-            pieces, length, _ = await client.ask(lock, self._pieces, offset, size, False, False, {})
-        except OfflineError:
-            return None
-        if not length:
-            return b""
-        start, end = whole_blocks(offset, length)
-        buffers = self._runner.buffers
-        async with buffers.few:
-            buffer = buffers.take(end - start)
-            await dirty_data.read(pieces, buffer[: end - start]).wait()
-        buffers.hand_out(buffer)
-        if client.generation(self.ino) != generation or dirty_data.may_be_freed(pieces, times_freed):
-            return None
-        return buffer[offset - start : offset - start + length]
 
     async def _read_direct(self, offset: int, size: int) -> Buffer:
         async with self._cache.pages.reading(self.ino) as held:

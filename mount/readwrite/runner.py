@@ -20,6 +20,7 @@ from scoutfs.mount.host.access_mode import DEFAULT_MODE, MountMode
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.readwrite.access_times import AccessTimes
 from scoutfs.mount.readwrite.backed_pages import BackedPages
+from scoutfs.mount.readwrite.extent_tables import ExtentTables
 from scoutfs.mount.readwrite.loss_reports import report_loss
 from scoutfs.mount.readwrite.lost_changes import LostChanges
 from scoutfs.mount.readwrite.staging import StagingWaits
@@ -70,6 +71,7 @@ class OperationRunner:
         self.backed = BackedPages(client, cache, self.upkeep, device, log)
         self.access_times = AccessTimes(client, cache, mode)
         self.staging = StagingWaits(client, cache, self.backed, log, may_recall)
+        self.tables = ExtentTables(client)
         self.write_order = WriteOrder()
         self.buffers = ReplyBuffers()
         self.prefetcher = Prefetcher(self.buffers, client.dirty_data.read)

@@ -11,6 +11,7 @@ from scoutfs.mount.file_locks.lost import LockedFiles
 from scoutfs.mount.fuse.buffers import ReplyBuffers
 from scoutfs.mount.fuse.free_space import OwnSpace
 from scoutfs.mount.fuse.handlers import Files
+from scoutfs.mount.fuse.lane import Lane
 from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.ioctl.caller import Callers
 from scoutfs.mount.kernel_cache.inodes import CachedInodes
@@ -54,6 +55,10 @@ class VolumeAccess(Protocol):
     @property
     def mapped(self) -> object:
         """Object that evaluates to true while programs may have writable mappings; see `Dispatcher.mapped`."""
+
+    @property
+    def lane(self) -> Lane | None:
+        """Server of small direct reads; None with `norecovery`."""
 
     @property
     def waiters(self) -> DataWaiters:

@@ -26,6 +26,7 @@ from scoutfs.mount.fuse.dispatcher import Dispatcher, error_number
 from scoutfs.mount.fuse.free_space import SpaceNow
 from scoutfs.mount.fuse.handlers import Files, Ioctl, OpenedDirectory, OpenedFile
 from scoutfs.mount.fuse.init_flags import DIRECT_IO_ALLOW_MMAP, HAS_EXPIRE_ONLY, MAX_WRITE, MINOR_OF_6_16, init_reply
+from scoutfs.mount.fuse.lane import Lane
 from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, OpenReply, Request
 from scoutfs.mount.fuse.spool import Spool, Spooled
@@ -98,18 +99,19 @@ class RequestErrors:
 
 
 class UnansweredRequests:
-    """Requests that Linux is still waiting for: those in flight, and those whose replies are being written.
+    """Requests that Linux is waiting for: those in flight or in the lane, and those whose replies are being written.
 
     fuse: descriptor of the connection
     """
 
-    def __init__(self, fuse: int, inflight: InflightRequests) -> None:
+    def __init__(self, fuse: int, inflight: InflightRequests, lane: Lane | None = None) -> None:
         self.inflight = inflight
+        self.lane = lane
         self.direct = DirectReplies(fuse)
 
     def pending(self) -> list[Request]:
         """Return the requests."""
-        return self.inflight.pending() + self.direct.pending()
+        return self.inflight.pending() + (self.lane.pending() if self.lane else []) + self.direct.pending()
 
 
 async def _no_project(ino: int) -> None:
@@ -205,7 +207,7 @@ class Operations:
         os.set_blocking(fuse, False)
         names = control.FIRST_INO, control.NAME
         self.raw_handler = Dispatcher(
-            fuse, MAX_WRITE, self._handlers, names, self.inflight, errors, self.direct, backlog, spool
+            fuse, MAX_WRITE, self._handlers, names, self.inflight, errors, self.direct, backlog, spool, unanswered.lane
         )
         self.raw_handler.root_guard = files.root
         self.raw_handler.mapped = mapped

@@ -55,6 +55,7 @@ class NoRecoveryAccess:
     runner = None
     keeps_pages = False
     mapped = False
+    lane = None
     failing = ""
     waiting_for = ""
 

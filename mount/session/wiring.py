@@ -102,7 +102,7 @@ def build_node(
 
     # The handlers of FUSE requests.
     inflight = InflightRequests(log, connection_lost=kernel.is_lost, waiting_for=lambda: access.waiting_for)
-    unanswered = UnansweredRequests(kernel.fuse, inflight)
+    unanswered = UnansweredRequests(kernel.fuse, inflight, access.lane)
     callers = Callers(kernel.fuse, kernel.device, log)
     cluster = cast(Cluster, client)  # a mount without a cluster asks its client only for the free space
     relay = RecallRelay(access.waiters, cluster, unanswered.pending, log)

@@ -23,6 +23,7 @@ from scoutfs.mount.file_locks.handlers import LockHandlers
 from scoutfs.mount.file_locks.lost import LockedFiles, granted_locks, lockable_files
 from scoutfs.mount.file_locks.releases import Releases
 from scoutfs.mount.fuse.handlers import Report
+from scoutfs.mount.fuse.lane import Lane
 from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.host.access_mode import MountMode
 from scoutfs.mount.ioctl.caller import Callers
@@ -103,6 +104,7 @@ class ReadWriteAccess:
         self.runner = self.files.runner
         self.waiters = self.runner.staging.waiters
         self.buffers = self.runner.buffers
+        self.lane = Lane(self._client.volume.data, self.runner.tables, self._client.dirty_data.prepare_read)
         self.mapped = self.cache.pages.mapped
         self.space = self._client.transactions
         for name in _APPLIED_OPTIONS:

@@ -30,6 +30,20 @@ _reapers = trio.lowlevel.RunVar[tuple[trio.CancelScope, ...]]("reapers", ())
 """The scopes of the tasks that collect completed transfers, one for each queue of the event loop."""
 
 
+def start_collecting(fd: int, collect: Callable[[], None]) -> None:
+    """Start a task that calls `collect` whenever the descriptor of an AIO queue is readable."""
+
+    async def reap() -> None:
+        with scope:
+            while True:
+                await trio.lowlevel.wait_readable(fd)
+                collect()
+
+    scope = trio.CancelScope()
+    _reapers.set((*_reapers.get(), scope))
+    trio.lowlevel.spawn_system_task(reap)
+
+
 def stop_collecting() -> None:
     """End the tasks of all existing queues, which would keep a fenced node in memory.  Its I/O must have ended."""
     for scope in _reapers.get():
@@ -196,7 +210,7 @@ class Transfers:
         spans: list[tuple[int, Buffer]] = []
         copied = []
         for offset, parts in extents:
-            if all(len(part) >= SCATTERED_MAX and is_aligned(part) for part in parts):
+            if min(map(len, parts)) >= SCATTERED_MAX and all(map(is_aligned, parts)):
                 for part in parts:
                     spans.append((offset, part))
                     offset += len(part)
@@ -282,15 +296,14 @@ class Transfers:
 
     def _can_submit(self, transfer: Transfer) -> bool:
         try:
-            if self._fd is None or not all(self._device.reaches(at + len(memory)) for at, memory in transfer.spans):
+            end = max([at + len(memory) for at, memory in transfer.spans], default=0)
+            if self._fd is None or not self._device.reaches(end):
                 return False
             if self._context is None:
                 if not self._is_leased():
                     return False
                 self._context = Context()
-                scope = trio.CancelScope()
-                _reapers.set((*_reapers.get(), scope))
-                trio.lowlevel.spawn_system_task(self._reap, scope)
+                start_collecting(self._context.fd, self.collect)
         except OSError, DeviceError:
             return False
         return True
@@ -311,12 +324,6 @@ class Transfers:
             if not count:
                 self._retry(transfers[0], error)
             del transfers[: count or 1]
-
-    async def _reap(self, scope: trio.CancelScope) -> None:
-        with scope:
-            while True:
-                await trio.lowlevel.wait_readable(self.fileno())
-                self.collect()
 
     def _is_leased(self) -> bool:
         return self._lease is None or self._lease.is_valid()

@@ -124,6 +124,7 @@ def _syncs(rows: list[Row]) -> str:
 
 def _images(rows: list[Row]) -> str:
     """Return a table with a row for each kind of work, and two columns for each number of images: ours and raw."""
+    rows = [row for row in rows if "images" in row]  # the others are beside ext4, and have targets
     rates: dict[str, list[str]] = {}
     for row in rows:
         rates.setdefault(row["work"], []).extend([_number(row["ours"]), _number(row["other"])])

@@ -2,7 +2,7 @@
 
 import threading
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import chain, islice
 
@@ -162,9 +162,15 @@ class DirtyData:
 
     def read(self, pieces: Sequence[Piece], buffer: memoryview) -> Transfer:
         """Start an asynchronous read of consecutive pieces of a file into `buffer`, which must fit them exactly."""
+        return self._transfers.read(*self.prepare_read(pieces, buffer))
+
+    def prepare_read(
+        self, pieces: Sequence[tuple[int, int]], buffer: memoryview
+    ) -> tuple[list[tuple[int, memoryview]], Callable[[], None] | None]:
+        """Return the (device offset, buffer) pairs of a `read`, and what to call once the device has filled them."""
         newer, size = self._newer(pieces)
         spans = spans_of(pieces, buffer) if size < len(buffer) else []
-        return self._transfers.read(spans, partial(_copy, newer, buffer) if newer else None)
+        return spans, partial(_copy, newer, buffer) if newer else None
 
     def read_into(self, pieces: Sequence[Piece], buffer: memoryview) -> None:
         """Read pieces of a file into `buffer`, blocking the calling thread.  Raises DeviceError."""
@@ -392,7 +398,7 @@ class DirtyData:
         with self._changing:
             self._in_flush = BlockRuns()
 
-    def _newer(self, pieces: Sequence[Piece]) -> tuple[list[tuple[int, memoryview]], int]:
+    def _newer(self, pieces: Sequence[tuple[int, int]]) -> tuple[list[tuple[int, memoryview]], int]:
         """Find the blocks among `pieces` that are not durable, and that a failed flush may thus have lost.
 
         Returns their (byte offset, contents) pairs, older contents first, and the size in bytes of the dirty ones.

@@ -43,7 +43,7 @@ from scoutfs.client.volume.upkeep import Upkeep
 from scoutfs.client.volume.uses import UseQueries
 from scoutfs.client.volume.writeback import Writeback
 from scoutfs.errors import ScoutfsError
-from scoutfs.files.batch import WriteBatch, run_operation
+from scoutfs.files.batch import ItemChange, WriteBatch, run_operation
 from scoutfs.files.errors import NoSpace, NotFound, TooManyLinks, Unsupported
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.files.inode_item import InodeItem
@@ -586,6 +586,17 @@ class VolumeClient:
         """Register the kernel's caches, so that they are notified of revoked locks and changed items."""
         self._locking.kernel = kernel
         self._cache.report_changes = kernel.items_changed
+
+    def watch_items(self, watcher: Callable[[ItemCache, list[ItemChange]], None] | None) -> None:
+        """Report changed items to `watcher` too, in place of any earlier one.  It runs under the item mutex."""
+        report = self.kernel.items_changed
+
+        def report_to_both(changes: list[ItemChange]) -> None:
+            report(changes)
+            assert watcher is not None
+            watcher(self._cache, changes)
+
+        self._cache.report_changes = report if watcher is None else report_to_both
 
     async def announce_growth(self, sizes: Mapping[int, int]) -> set[int]:
         """Send new file sizes to the other nodes, and wait until they are applied.

@@ -100,7 +100,7 @@ def read_map(
     return ExtentMap(ino, first, BLOCK_MAX, extents)
 
 
-def spans_of(pieces: Sequence[Piece], buffer: memoryview) -> list[tuple[int, memoryview]]:
+def spans_of(pieces: Sequence[tuple[int, int]], buffer: memoryview) -> list[tuple[int, memoryview]]:
     """Prepare a read into `buffer`: zero the holes, and return (device offset, buffer slice) for each piece with data.
 
     `pieces` are consecutive in the file, and `buffer` must be exactly as large as all of them together.

@@ -22,6 +22,7 @@ SCANNED_MAX = 256
 _VALUE = struct.Struct("<QB7x")
 _FS = Zone.FS
 _EXTENT = FsType.DATA_EXTENT
+_OFFLINE, _UNWRITTEN = int(ExtentFlag.OFFLINE), int(ExtentFlag.UNWRITTEN)  # operators of an IntFlag are slow
 
 
 class DataExtent(MappedExtent):
@@ -37,12 +38,12 @@ class DataExtent(MappedExtent):
     @property
     def offline(self) -> bool:
         """True if the data is offline, even if blocks are allocated."""
-        return bool(self.flags & ExtentFlag.OFFLINE)
+        return bool(self.flags & _OFFLINE)
 
     @property
     def unwritten(self) -> bool:
         """True if blocks are allocated but not written."""
-        return bool(self.flags & ExtentFlag.UNWRITTEN)
+        return bool(self.flags & _UNWRITTEN)
 
     @property
     def written(self) -> bool:
@@ -98,6 +99,12 @@ def first_extent(items: Items, ino: int, total_data_blocks: int, block: int) -> 
     """Return the extent that contains `block`, or else the next one; None if there is neither."""
     found = items.next(*_keys_from(ino, block))
     return None if found is None else _checked(items, found[0], found[1], 0, total_data_blocks)
+
+
+def decode_extent(key: bytes, value: bytes) -> DataExtent:
+    """Return the extent of an item that this node has made, and that therefore needs no check."""
+    _, _, _, last_block, length, _ = key_fields(key)
+    return DataExtent(last_block + 1 - length, length, *_VALUE.unpack(value))
 
 
 def _keys_from(ino: int, block: int) -> tuple[bytes, bytes]:
