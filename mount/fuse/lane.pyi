@@ -18,8 +18,9 @@ class Tables(Protocol):
     """Publisher of the tables; see `scoutfs.mount.readwrite.extent_tables.ExtentTables`."""
 
     published: dict[int, ExtentTable]
-    generation: Callable[[int], int]
 
+    @property
+    def generation(self) -> Callable[[int], int]: ...
     def publish(self, ino: int, start: int, end: int, /) -> ExtentTable | None: ...
     def served(self, file: Any, table: ExtentTable, /) -> None: ...
 
