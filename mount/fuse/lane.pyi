@@ -24,7 +24,7 @@ class Tables(Protocol):
     def publish(self, ino: int, start: int, end: int, /) -> ExtentTable | None: ...
     def served(self, file: Any, table: ExtentTable, /) -> None: ...
 
-class Read:
+class LaneRead:
     """A request that the lane has taken, with the arguments of `Lane.take`."""
 
     request: Request
@@ -42,8 +42,8 @@ class Lane:
     fd: descriptor that is readable when `collect` has work; -1 before the first read
     """
 
-    answer: Callable[[list[Read]], None]
-    unanswered: dict[int, Read]
+    answer: Callable[[list[LaneRead]], None]
+    unanswered: dict[int, LaneRead]
     fd: int
 
     def __init__(

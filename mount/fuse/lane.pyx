@@ -26,7 +26,7 @@ READS_MAX = scaled(256)
 
 @cython.final
 @cython.freelist(32)
-cdef class Read:
+cdef class LaneRead:
     cdef readonly Request request
     cdef readonly double begun
     cdef readonly object spans
@@ -65,7 +65,7 @@ cdef class Lane:
         self.unanswered, self._by_user, self._unsubmitted, self._ended = {}, {}, [], []
 
     def pending(self):
-        return [(<Read>read).request for read in self.unanswered.values()]
+        return [(<LaneRead>read).request for read in self.unanswered.values()]
 
     def has_room(self, uid):
         return self._free is None or self._by_user.get(uid, 0) < SHARE * len(self._free)
@@ -80,7 +80,7 @@ cdef class Lane:
             table = self.tables.publish(request.ino, start, end)
             if table is None:
                 return False
-        cdef Read read = Read.__new__(Read)
+        cdef LaneRead read = LaneRead.__new__(LaneRead)
         read.serial = table.serial
         if offset + size > table.inode.size or (pieces := table.pieces(start, end)) is None or not self._start():
             return False
@@ -117,7 +117,7 @@ cdef class Lane:
         self.submit()
         if self._ended:
             ended, self._ended = self._ended, []
-            self.answer([read for read in ended if self.unanswered.pop((<Read>read).request.unique, None)])
+            self.answer([read for read in ended if self.unanswered.pop((<LaneRead>read).request.unique, None)])
             for read in ended:
                 self._release(read)
 
@@ -128,10 +128,10 @@ cdef class Lane:
         self.flush()
 
     def give_up_overdue(self):
-        overdue = [read for read in self.unanswered.values() if (<Read>read).round != self._round]
+        overdue = [read for read in self.unanswered.values() if (<LaneRead>read).round != self._round]
         self._round += 1
         for read in overdue:
-            del self.unanswered[(<Read>read).request.unique]
+            del self.unanswered[(<LaneRead>read).request.unique]
         self.answer(overdue)
 
     cdef bint is_current(self, Request request, table) except -1:
@@ -154,13 +154,13 @@ cdef class Lane:
             start_collecting(self.fd, self.collect)
         return True
 
-    cdef _end(self, Read read, int error):
+    cdef _end(self, LaneRead read, int error):
         if error == EOPNOTSUPP:
             self._descriptor = None  # the driver does not support non-blocking I/O
         read.has_data = not error
         self._ended.append(read)
 
-    cdef _release(self, Read read):
+    cdef _release(self, LaneRead read):
         self._free.append(read.buffer)
         if count := self._by_user.pop(read.request.uid) - 1:
             self._by_user[read.request.uid] = count

@@ -32,7 +32,7 @@ _READ, _DELETE = LockMode.READ, ChangeKind.DELETE
 _FS, _INODE, _EXTENT = int(Zone.FS), int(FsType.INODE), int(FsType.DATA_EXTENT)
 
 
-class Reader(Protocol):
+class ServedFile(Protocol):
     """An open file; see `ReadWriteOpenFile`."""
 
     ino: int
@@ -65,7 +65,7 @@ class ExtentTables:
         except trio.WouldBlock, ScoutfsError:  # the ordinary path waits, or reports the error
             return None
 
-    def served(self, file: Reader, table: ExtentTable) -> None:
+    def served(self, file: ServedFile, table: ExtentTable) -> None:
         """Record a read that the lane is about to answer."""
         # A lock that seems idle is given up before its tenure ends, or is returned to the server.
         self._client.locks.use_briefly(inode_request(file.ino // LOCK_GROUP, _READ), 0)
