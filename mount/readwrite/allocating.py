@@ -83,6 +83,7 @@ class Allocating:
         holding = self._runner.client.locked(inode_request(self._ino // LOCK_GROUP))
         async with holding:
             while at < stop:
+                await next_turn()
                 _, at = await self._runner.run_through(holding, self._step, at, stop)
             await self._runner.cache.notifier.tell(Notice(NoticeKind.COUNTED, self._ino, body))
 

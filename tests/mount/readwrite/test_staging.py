@@ -20,7 +20,7 @@ async def test_a_stalled_scan_does_not_postpone_the_next_one(autojump_clock: obj
     monkeypatch.setattr(staging, "sleeps", sleeps)
     monkeypatch.setattr(staging, "in_own_thread", on_a_busy_host)
     monkeypatch.setattr(staging.StagingWaits, "_give_way", mock.AsyncMock())
-    waits = staging.StagingWaits(mock.Mock(), mock.Mock(), mock.Mock(), mock.Mock(), lambda: True)
+    waits = staging.StagingWaits(mock.MagicMock(), mock.Mock(), mock.Mock(), mock.Mock(), lambda: True)
     waits.watched[7] = mock.Mock()
     waits.waiters.add(OfflineError(7, 0, 0), Waits.WRITE, KernelLocks(1, inode=True), None)
     with trio.move_on_after(30):
@@ -31,6 +31,6 @@ async def test_a_stalled_scan_does_not_postpone_the_next_one(autojump_clock: obj
 async def test_a_write_back_waits_even_with_norecall(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(staging.StagingWaits, "_watch", mock.AsyncMock())
     monkeypatch.setattr(staging.StagingWaits, "_wait", mock.AsyncMock())
-    waits = staging.StagingWaits(mock.Mock(), mock.MagicMock(), mock.Mock(), mock.Mock(), lambda: False)
+    waits = staging.StagingWaits(mock.MagicMock(), mock.MagicMock(), mock.Mock(), mock.Mock(), lambda: False)
     attempt = mock.AsyncMock(side_effect=[OfflineError(7, 0, 0), 4096])
     assert await waits.once_staged(Waits.WRITE, KernelLocks(pages=(0, 4096)), attempt) == 4096
