@@ -21,7 +21,10 @@ NEED_A_MOUNT = [
     "archive collect -n {}",
     "archive init {} s3://bucket copy-after=1h",
     "archive key {} file",
+    "archive leave -n {}",
+    "archive pause {}",
     "archive restore {} s3://bucket",
+    "archive resume {}",
     "archive serve {}",
     "archive set {} copy-after=1h",
     "archive status {}",
@@ -90,7 +93,7 @@ ACT_ON_FILES = {
     *("data-versions", "get-attr-x", "list-hidden-xattrs", "move-blocks", "punch-offline", "release"),
     *("set-attr-x", "setattr", "stage"),
     *(f"archive {action}" for action in ("ls", "copy", "release", "recall", "verify", "resolve", "pin", "skip")),
-    "archive undelete",
+    *("archive du", "archive undelete"),
 }
 NO_VOLUME = {"archive decrypt", "cluster", "key", "run"}
 
