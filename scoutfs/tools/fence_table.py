@@ -151,19 +151,29 @@ def _words(line: str) -> Iterator[str]:
 
 def _conflict(row: TableRow, other: TableRow) -> str:
     """Return why one of two lines must be wrong, as after a line was copied and only half changed, or ""."""
-    if row.agent != other.agent:
-        return ""
     ours = row.settings
     theirs = other.settings
     if set(row.addresses) & set(other.addresses):
         for name in _TARGETS:
-            if name in ours and name in theirs and ours[name] != theirs[name]:
+            if row.agent == other.agent and name in ours and name in theirs and ours[name] != theirs[name]:
                 remedy = f"remove one, or write {name}=A,B if both must be off"
                 return f"line {other.number} gives the same host another {name}: {remedy}"
-    elif ours and _overlap(row.selection, other.selection) and (":" in row.addresses[0]) == (":" in other.addresses[0]):
+    elif ours and _is_same_machine(row, other) and (":" in row.addresses[0]) == (":" in other.addresses[0]):
         remedy = "correct one, or list the addresses of one host in one line, separated by commas"
         return f"line {other.number} switches off the same machine for another address: {remedy}"
     return ""
+
+
+def _is_same_machine(row: TableRow, other: TableRow) -> bool:
+    """Return True if two lines may select one machine.  A switch answers to several agents, each on its usual port."""
+    ours = row.selection
+    theirs = other.selection
+    if not {"ip", "plug"} <= ours.keys() & theirs.keys():
+        return row.agent == other.agent and _overlap(ours, theirs)
+    if ("ipport" in ours) != ("ipport" in theirs):
+        ours.pop("ipport", None)
+        theirs.pop("ipport", None)
+    return _overlap(ours, theirs)
 
 
 def _overlap(ours: dict[str, str], theirs: dict[str, str]) -> bool:

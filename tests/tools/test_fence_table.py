@@ -98,6 +98,8 @@ def test_passwords(written: str, meant: str) -> None:
         (f"{ROW},4\n10.0.0.4 fence_switch plug=4", "line 2 switches off the same machine"),
         (f"{ROW}\n10.0.0.4 fence_switch plug=03", "line 2 switches off the same machine"),
         (f"{ROW} ip=a\n10.0.0.4 fence_switch ipaddr=A port=3 lanplus=1", "line 2 switches off the same machine"),
+        (f"{ROW} ip=a\n10.0.0.4 fence_switch ip=a ipport=23 plug=3", "line 2 switches off the same machine"),
+        (f"{ROW} ip=a\n10.0.0.4 fence_other ip=a plug=3", "line 2 switches off the same machine"),
         ("10.0.0.3 fence_switch plug= # 3", "plug is empty"),
         (f"{ROW},", "plug is empty"),
         (f"{ROW} ip=' '", "ip is empty"),
