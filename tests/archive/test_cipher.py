@@ -149,7 +149,7 @@ def test_another_archive_is_not_mistaken_for_damage():
 @pytest.mark.parametrize("line_end", ["\n", "\r\n", " \t\n\n  "])
 def test_a_recovery_key_is_read_as_people_save_it(tmp_path: Path, encoding: str, line_end: str):
     typed = KEY.build().partition("\n")[2].upper().replace("\n", "\N{NO-BREAK SPACE}")
-    for text in KEY.build().replace("\n", line_end), typed:
+    for text in KEY.build().replace("\n", line_end), typed, KEY.build().replace("\n", " "):
         (path := tmp_path / "key").write_bytes(text.encode(encoding))
         assert read_key(str(path)) == KEY
 

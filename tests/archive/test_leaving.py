@@ -97,6 +97,16 @@ def test_it_waits_for_cold_copies(model: ArchiveModel):
     assert_has_left(model, model.volume)
 
 
+def test_the_check_names_a_file_that_is_known_to_be_lost(model: ArchiveModel):
+    ino = model.add_released("a")
+    model.damage_pack(ino, "lose")
+    assert [bool(error) for _, error in releaser.verify(model.volume, [ino])] == [True]
+    reported = list[int]()
+    with pytest.raises(ScoutfsError, match="stays attached"):
+        leaving.LeavingAttempt(model.volume, lambda ino, error: reported.append(ino)).check()
+    assert reported == [ino]
+
+
 @pytest.mark.parametrize("fault", ["lost", "conflict", "unreadable"])
 def test_the_archive_stays_for_a_file_that_may_need_it(model: ArchiveModel, fault: str):
     ino = model.add_copied("a")

@@ -118,10 +118,14 @@ class LeavingAttempt:
         policy = self._volume.policy
         if not file.inode.nlink:
             return None
-        if marks.state_of(file, policy, b"") is marks.ArchiveState.CONFLICT:
+        state = marks.state_of(file, policy, b"")
+        if state is marks.ArchiveState.CONFLICT:
             return DataConflict(marks.conflict(file))
         if file.inode.offline_blocks and not marks.current_record(file, policy):
             return ScoutfsError(NO_COPY, errno.EIO)
+        if state is marks.ArchiveState.LOST:
+            advice = "if its copy is good again, run scoutfs archive verify on it"
+            return ScoutfsError(f"it is lost: {marks.failure(file)}; {advice}", errno.EIO)
         return None
 
     def _recall(self, inos: InodeSet, progress: Progress, on_thaw: Callable[[int], None]) -> None:

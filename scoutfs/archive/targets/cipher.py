@@ -40,7 +40,8 @@ class ArchiveKey:
     @classmethod
     def parse(cls, text: str) -> ArchiveKey:
         """Decode a recovery key, whatever its case, blanks and line breaks are.  Raises ScoutfsError."""
-        found = _RECOVERY_KEY.fullmatch(re.sub(r"#[^\r\n]*|\s", "", text).lower())
+        # A comment also ends where the key begins, because password managers join the lines.
+        found = _RECOVERY_KEY.fullmatch(re.sub(rf"#(?:(?!{FORMAT})[^\r\n])*|\s", "", text.lower()))
         if found is None:
             expected = f"the word {FORMAT} and 80 hexadecimal digits"
             raise ScoutfsError(f"this is not the recovery key of an archive, which has {expected}", errno.EINVAL)
