@@ -50,7 +50,7 @@ class RunningOptions:
         """Set an option from the data written to its file; an invalid value is logged and raises OSError (EINVAL)."""
         try:
             # Like the kernel module, accept one trailing newline.
-            value = option.parse(data.decode("ascii", "backslashreplace").removesuffix("\n"))
+            value = option.parse(data.decode("utf-8-sig", "backslashreplace").removesuffix("\n"))
         except OptionError as error:
             self._log(logging.ERROR, f"{error}; keeping {self._values[option.name]}")
             raise OSError(errno.EINVAL, str(error)) from error

@@ -386,7 +386,7 @@ def _zone_blocks_file(node: ShownNode) -> File:
     async def write(data: bytes) -> None:
         # As in the kernel module, an empty line clears the option.
         try:
-            text = data.decode("ascii", "backslashreplace").removesuffix("\n")
+            text = data.decode("utf-8-sig", "backslashreplace").removesuffix("\n")
             await options.set_zone_blocks(None if data.startswith(b"\n") else _ZONE_BLOCKS.parse(text))
         except ScoutfsError as error:
             node.log(logging.ERROR, f"volume_options/{_ZONE_BLOCKS.name} was not changed: {error}")

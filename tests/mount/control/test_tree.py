@@ -194,7 +194,7 @@ def option_file(mount: FakeMount, name: str) -> File:
 def test_a_written_option_reads_back_and_takes_effect_immediately():
     mount = FakeMount("quorum_slot_nr=0")
     file = option_file(mount, "quorum_heartbeat_timeout_ms")
-    for data, value in ((b"2000\n", 2000), (b"60000", 60000), (b"0x1770\n", 6000)):
+    for data, value in ((b"2000\n", 2000), (b"\xef\xbb\xbf60000\r\n", 60000), (b"60000", 60000), (b"0x1770\n", 6000)):
         file.write(data)
         assert file.read() == b"%d" % value
         assert mount.changes[-1] == ("quorum_heartbeat_timeout_ms", value)
