@@ -67,10 +67,6 @@ VERSION_BITS = EXCLUDES_MODULE | INTENT_LOG | HAS_KEY
 """The bits of `fmt_vers` that are not part of the format version."""
 
 ROOT_INO = 1
-NO_GROUP = 65535
-"""Group of a new root directory.  It has no members, because the 16-bit system calls took this number for -1."""
-MODE_WITHOUT_GROUP = 0o040705
-"""Mode of such a directory.  Without permissions for the group, Linux does not ask for its ACL (kernel-caches §5)."""
 
 
 class SuperFlag(IntFlag):

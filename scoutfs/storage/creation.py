@@ -32,15 +32,7 @@ from scoutfs.format.inode import FIRST_READDIR_POS, build_inode
 from scoutfs.format.key_record import KeyRecord
 from scoutfs.format.keys import FsType, InodeIndexType, Key, Zone
 from scoutfs.format.quorum import QuorumBlock, QuorumConfig, SlotAddress, config_to_struct
-from scoutfs.format.superblock import (
-    HAS_KEY,
-    INTENT_LOG,
-    MODE_WITHOUT_GROUP,
-    NO_GROUP,
-    ROOT_INO,
-    SuperBlockStruct,
-    SuperFlag,
-)
+from scoutfs.format.superblock import HAS_KEY, INTENT_LOG, ROOT_INO, SuperBlockStruct, SuperFlag
 from scoutfs.storage.backup import erase_backups
 from scoutfs.storage.device import Device
 from scoutfs.storage.key_copies import erase_key_copies, write_key_copies
@@ -92,7 +84,7 @@ class NewVolume:
     data_blocks: size of the data device in 4 KiB blocks
     slots: addresses of the quorum slots
     zone_blocks: option data_alloc_zone_blocks, or 0
-    root_owner: user and group ID of the root directory; `NO_GROUP` gets no permissions
+    root_owner: user and group ID of the root directory
     uses_reservations, has_kernel_hosts, has_intent_log: see `SuperBlock`
     inherits_fences: True if fenced nodes of an earlier volume on the devices may still have writes in flight
     key: the volume's key; None for a volume that the kernel module can mount
@@ -195,9 +187,8 @@ class NewVolume:
         time = {"sec": sec, "nsec": nsec}
         fields: dict[str, Any] = dict.fromkeys(_ZERO_INODE_FIELDS, 0)
         fields |= dict.fromkeys(("atime", "ctime", "mtime", "crtime"), time)
+        fields |= {"next_readdir_pos": FIRST_READDIR_POS, "nlink": 2, "mode": _ROOT_MODE}
         fields["uid"], fields["gid"] = self.root_owner
-        mode = MODE_WITHOUT_GROUP if fields["gid"] == NO_GROUP else _ROOT_MODE
-        fields |= {"next_readdir_pos": FIRST_READDIR_POS, "nlink": 2, "mode": mode}
         index = Key(Zone.INODE_INDEX, 0, InodeIndexType.META_SEQ, 0, ROOT_INO)
         return (index, b""), (Key(Zone.FS, ROOT_INO, FsType.INODE), build_inode(fields, self.fmt_vers))
 

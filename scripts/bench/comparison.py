@@ -28,7 +28,7 @@ WAKE_HERE = Path("/sys/module/fuse/parameters/wake_here")
 USER = 65534
 """User and group ID of the ordinary user that runs the workloads."""
 FAST_ROOT_MODE = 0o705
-"""Mode of a new root directory (docs/how-to/mounting.md#speed-up-absolute-paths)."""
+"""Mode of a root directory after `chmod g=` (docs/how-to/mounting.md#speed-up-absolute-paths)."""
 NODE_MEMORY_MAX = 128
 """Target in MiB for `memory_without_cache`."""
 DATA_SIZE = 4 << 30
@@ -160,7 +160,7 @@ def home_of(mount: Mount) -> Path:
     """Return the directory of `USER`.
 
     It is not the root directory, because the owner of that directory has an advantage that most users lack: for all
-    others, Linux may ask the node for the root's ACL in each lookup of a path through it (kernel-caches §5).
+    others, Linux asks the node for the root's ACL in every lookup of a path through it (kernel-caches §5).
     """
     return mount.directory / "home"
 

@@ -104,8 +104,8 @@ _STATS = Work(
 )
 
 
-def _with_slow_root(work: Work) -> Work:
-    """Return the same work on a volume whose root directory has permissions for its group."""
+def _with_default_root(work: Work) -> Work:
+    """Return the same work on a volume whose root directory still has the mode that mkfs gave it."""
     what = f"{work.what}, without chmod g="
     return replace(work, what=what, root_mode=0o755, target=None, max_requests=None, in_chart=False)
 
@@ -131,11 +131,11 @@ AFTER_PAUSE = (
 )
 """Work that follows one common pause.  Each uses other files, so that none fills the caches for the next."""
 WARM = (
-    replace(_with_slow_root(_IMPORTS), preparation=_IMPORT),
+    replace(_with_default_root(_IMPORTS), preparation=_IMPORT),
     _BUILD,
-    _with_slow_root(_BUILD),
+    _with_default_root(_BUILD),
     _STATS,
-    _with_slow_root(_STATS),
+    _with_default_root(_STATS),
     replace(_STATS, what="stat through a symbolic link", command=_STAT.format("link/"), preparation="ln -s tree link"),
     Work("ls -lR, repeated", "ls -lR tree", FILES, preparation="ls -lR tree"),
     Work("grep -r, cached", _GREP, FILES, preparation=_GREP, in_chart=True),
