@@ -18,7 +18,7 @@ from scoutfs.archive.targets import packs
 from scoutfs.archive.targets.targets import Target
 
 NOTE = "stored"
-WITH_COPY = ArchiveState.COPIED, ArchiveState.OFFLINE, ArchiveState.CONFLICT
+WITH_COPY = ArchiveState.COPIED, ArchiveState.OFFLINE, ArchiveState.CONFLICT, ArchiveState.LOST
 
 
 class Holdings(NamedTuple):

@@ -76,7 +76,7 @@ def _depart(args: argparse.Namespace, volume: ArchivedVolume) -> None:
         text = f"afterwards, only the recovery key can read {target}; the next archive init deletes the volume's copy"
         print(f"scoutfs: archive leave: {text} of the key", file=sys.stderr)
     amount = f"{size_text(need.bytes)} in {need.files} file{'s' * (need.files != 1)}"
-    if args.dry_run:
+    if args.dry_run or need.bytes > departure.room:
         text = f"{amount} would be recalled; there is room for {size_text(departure.room)}."
         _print(args, text, has_left=False, **fields)
     departure.check()

@@ -3,7 +3,7 @@
 import json
 import os
 
-from tests.mounted.archive.site import Site
+from tests.mounted.archive.site import MIB, Site
 from tests.mounted.cluster import Cluster
 
 
@@ -34,6 +34,23 @@ def test_the_figures_agree_with_the_files_and_the_target_until_the_volume_leaves
     stored = site.status()["stored_bytes"]
     assert stored["total"] == sum(path.stat().st_size for path in site.target.rglob("*") if path.is_file())
     assert (stored["current"], stored["old_versions"]) == (30_020, 7000)
+
+    pack = site.pack_of(offline)
+    good = pack.read_bytes()
+    pack.write_bytes(bytes(len(good)))
+    site.refusal("verify", offline)
+    assert site.status()["stored_bytes"] == stored
+    assert "it is lost" in site.refusal("leave", "--dry-run", site.root)
+    pack.write_bytes(good)
+    site.archive("verify", offline)
+
+    free = os.statvfs(site.root)
+    cluster.run("fallocate", "-l", str(free.f_bavail * free.f_frsize - 4 * MIB), str(site.root / "filler"))
+    cluster.run("scoutfs", "sync", str(site.root))
+    refused = site.archive("leave", "--json", site.root, check=False)
+    assert (refused.returncode, json.loads(refused.stdout)["room_bytes"]) == (1, 0)
+    (site.root / "filler").unlink()
+    cluster.run("scoutfs", "sync", str(site.root))
 
     assert "only the recovery key can read" in site.archive("leave", site.root).stderr
     assert offline.read_bytes() == data
