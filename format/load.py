@@ -20,7 +20,7 @@ REPORT_MAX = 32 << 10
 
 
 class Presence(StrEnum):
-    """What a server knows about a node, apart from its report."""
+    """The server's record of a node, apart from its report."""
 
     CONNECTED = "connected"
     ABSENT = "absent"

@@ -1,4 +1,4 @@
-"""The load of each user and program of a mount, counted for as long as somebody looks at it.
+"""The load of each user and program of a mount, counted while it has a viewer.
 
 The dispatcher counts by thread ID.  A program may exit a millisecond after its last request, so each new thread is
 named in the next turn of the event loop.  That reads only files of /proc that no caller can block.
@@ -120,7 +120,7 @@ class CallerLoad:
         for uid, tid, leader, sums in self._load.take():
             names = self._names_of(tid, leader)
             if tid not in (0, OTHER):
-                # Linux sends the last close of a file as root, whoever has called it.
+                # Linux sends the last close of a file as root, regardless of the caller.
                 uids[tid] = uid or uids.get(tid, 0)
             user = None if uid == OTHER else uids.get(tid, uid)
             for table, caller in (users, (user, "", "")), (programs, (user, *names)):

@@ -28,7 +28,7 @@ _UNSAFE = re.compile(r"[^0-9A-Za-z#+\-.:=@_\x80-\U0010ffff]")
 
 
 class _Identity(NamedTuple):
-    """What a device holds.  `role` is "metadata", "data" or "both"; `label` is empty if there is none."""
+    """Identity of a device.  `role` is "metadata", "data" or "both"; `label` is empty if there is none."""
 
     label: str
     uuid: str

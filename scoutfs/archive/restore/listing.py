@@ -15,7 +15,7 @@ from scoutfs.archive.restore.builder import PATH_MAX, PackSizes, Report
 
 
 class FileFate(StrEnum):
-    """What has become of a file.  EARLIER: it was deleted before the last removal, so `undelete` leaves it out."""
+    """Fate of a file.  EARLIER: it was deleted before the last removal, so `undelete` leaves it out."""
 
     SAME = "same"
     CHANGED = "changed"

@@ -110,7 +110,7 @@ def check_key(url: str, marker: str, key: ArchiveKey | None) -> None:
             raise TargetError(f"the archive in {url} is encrypted: add --recovery-key FILE", errno.ENOKEY)
     elif not kind:
         text = f"{url} holds an archive that is not encrypted, so it is not the archive of this key"
-        raise TargetError(f"{text}: check the target, and whether somebody has replaced it", errno.EKEYREJECTED)
+        raise TargetError(f"{text}: check the target, and whether it has been replaced", errno.EKEYREJECTED)
     elif name != key.archive:
         text = f"wrong key: it belongs to the archive {key.archive}, but {url} holds the archive {name!a}"
         raise TargetError(text, errno.EKEYREJECTED)

@@ -122,7 +122,7 @@ def _list(args: argparse.Namespace, volume: ArchivedVolume, paths: list[Names]) 
 
 
 def _print_removal(args: argparse.Namespace, path: bytes, removal: Removal, left_out: int) -> None:
-    """Say where the line between the removal and earlier deletions was drawn, since that is a guess."""
+    """Report the guessed boundary between the removal and earlier deletions."""
     is_spread = removal.start != removal.end
     if args.json:
         if left_out or is_spread:

@@ -35,7 +35,7 @@ _SCOPES: Mapping[str, str] = frozendict(
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """What `scoutfs top` shows at one moment.
+    """One view of `scoutfs top`.
 
     time: nanoseconds since the epoch
     shows_callers: False if the viewer may not see users, programs and paths

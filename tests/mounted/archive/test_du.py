@@ -1,4 +1,4 @@
-"""What is where: `scoutfs archive du`, and the status's figure for the target."""
+"""The command `scoutfs archive du`, and the status's figure for the target."""
 
 import json
 import os
