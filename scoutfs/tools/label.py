@@ -15,7 +15,7 @@ from scoutfs.tools.reading.arguments import Parser
 from scoutfs.tools.wrong_paths import refuse_directory
 
 _DESCRIPTION = """\
-Print the label that `mkfs.scoutfs -L` has given a volume, or an empty line if it has none.  The volume may be mounted.
+Print the label of a volume, or an empty line if it has none.  The volume may be mounted.
 """
 _WHERE = """\
 DEVICE is either device of the volume, or an image file.
