@@ -17,17 +17,17 @@ even to root.  Without an answer, the node prefers a delay or an error to a loss
     Has a split append sent its second half?  kernel_cache.pages        no: the lock waits for it, for up to a second
     Has a caller left its system call?        kernel_cache.file_size,   yes, after a fixed time
                                               kernel_cache.pages
-  * Is this truncate only Linux's cleanup     readwrite.files           yes, if its size is the cached one: it fails
+  * Is this truncate only Linux's cleanup     handlers.files            yes, if its size is the cached one: it fails
     after a failed direct write?                                        with EAGAIN rather than change the size
-  * Has a reader a writable mapping?          readwrite.backed_pages    yes: on a full volume, reading a hole can fail
-  * Is it prefaulting a refused page?         readwrite.backed_pages    no: it is not killed, and keeps retrying
+  * Has a reader a writable mapping?          handlers.backed_pages     yes: on a full volume, reading a hole can fail
+  * Is it prefaulting a refused page?         handlers.backed_pages     no: it is not killed, and keeps retrying
 
     Offline files
-  * Which threads does a waiter block?        readwrite.staging,        none: the waiter does not give way
+  * Which threads does a waiter block?        handlers.staging,         none: the waiter does not give way
                                               blocking_waiters
-  * Is this GETXATTR part of a truncate?      readwrite.staging         no: the truncate waits under the inode lock
-  * Who else needs a page that has failed?    readwrite.staging         nobody: their next READ waits again
-  * Does this OPEN have O_TRUNC?              readwrite.staging         no: with `norecall`, it fails
+  * Is this GETXATTR part of a truncate?      handlers.staging          no: the truncate waits under the inode lock
+  * Who else needs a page that has failed?    handlers.staging          nobody: their next READ waits again
+  * Does this OPEN have O_TRUNC?              handlers.staging          no: with `norecall`, it fails
     Which program is waiting?                 ioctl.recalls             none: the status shows it as unknown
 
     Load
@@ -42,16 +42,16 @@ even to root.  Without an answer, the node prefers a delay or an error to a loss
     After a fence
   * Which processes rely on a lost lock?      file_locks.lost           none: they get no signal
     Which threads lost changes, and does      session.rejoining,        every hidden thread may have lost them, so it
-    the caller descend from one?              readwrite.loss_reports    is told at every sync
+    the caller descend from one?              handlers.loss_reports     is told at every sync
   * Who is in syncfs, before Linux 6.18?      session.sync_writes       every thread that waits for a page
-  * Does this sync discard its error?         readwrite.loss_reports    yes: the loss does not count as reported
+  * Does this sync discard its error?         handlers.loss_reports     yes: the loss does not count as reported
 
     Permissions
-  * Which groups and capabilities has it?     readwrite, session,       its primary group; all capabilities for root,
+  * Which groups and capabilities has it?     handlers, session,        its primary group; all capabilities for root,
                                               control.root_guard        and none for other users
   * The same, for an ioctl                    ioctl.caller              no capabilities, even for root
-    Did a capability let it act as owner?     readwrite.files           only for root: others get EPERM
-  * Is this empty SETATTR part of a write?    readwrite.files           yes: the set-id bits are cleared
+    Did a capability let it act as owner?     handlers.files            only for root: others get EPERM
+  * Is this empty SETATTR part of a write?    handlers.files            yes: the set-id bits are cleared
   * What is in its memory and descriptors?    ioctl.caller              nothing: the ioctl fails with EPERM
 
 The modules:

@@ -29,8 +29,8 @@ from scoutfs.mount.file_locks.arguments import fcntl_of, moved_to, offset_from_e
 from scoutfs.mount.file_locks.directories import DirectoryLocks
 from scoutfs.mount.file_locks.releases import Releases
 from scoutfs.mount.fuse.protocol import Request
+from scoutfs.mount.handlers.lookup import FileLookup
 from scoutfs.mount.ioctl.caller import Callers
-from scoutfs.mount.readwrite.lookup import FileLookup
 
 _LK_OUT = struct.Struct("=QQII")
 _OPS = {"getlk": Op.TEST, "setlk": Op.TRY, "setlkw": Op.WAIT}

@@ -11,7 +11,7 @@ import trio
 from scoutfs.mount.callers.threads import has_ended
 from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.fuse.protocol import Request
-from scoutfs.mount.readwrite.staging_waiters import DataWaiters
+from scoutfs.mount.handlers.staging_waiters import DataWaiters
 
 FIRST_PAUSE, LONGEST_PAUSE = 0.0005, 0.05
 """First and longest pause, in seconds, between two checks for reads and writes in flight."""

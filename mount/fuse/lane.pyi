@@ -15,7 +15,7 @@ READS_MAX: int
 """Number of buffers, and so of reads in flight."""
 
 class Tables(Protocol):
-    """Publisher of the tables; see `scoutfs.mount.readwrite.extent_tables.ExtentTables`."""
+    """Publisher of the tables; see `scoutfs.mount.handlers.extent_tables.ExtentTables`."""
 
     published: dict[int, ExtentTable]
 

@@ -26,10 +26,10 @@ from scoutfs.format.net import MAX_DATA_LEN
 from scoutfs.format.recalls import UNIT_BLOCKS, WantedBlock
 from scoutfs.format.space import parse_plan
 from scoutfs.mount.callers.ioctl_worker import SHARED_SIZE
+from scoutfs.mount.handlers.open_file import ReadWriteOpenFile
+from scoutfs.mount.handlers.runner import OperationRunner
+from scoutfs.mount.handlers.staging_waiters import KernelLocks, Waits
 from scoutfs.mount.ioctl.call import ROWS_MAX, Call, check_flags
-from scoutfs.mount.readwrite.open_file import ReadWriteOpenFile
-from scoutfs.mount.readwrite.runner import OperationRunner
-from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
 
 _NOT_FOR_STAGING = os.O_APPEND | os.O_DIRECT | os.O_DSYNC
 _ERRNO_MAX = 4095
@@ -51,7 +51,7 @@ async def release(call: Call, offset: int, length: int, data_version: int) -> in
     additions = found.pages().additions
 
     def step(batch: WriteBatch, ino: int) -> int:
-        if call.is_by_number and not is_begun and found.writers and found.pages().additions != additions:
+        if call.is_by_number and not is_begun and found.mappable_handles and found.pages().additions != additions:
             raise Stale(f"inode {ino} is in use")  # writing back the newly cached pages would require a recall
         return archive.release(batch, ino, offset, end - offset, data_version)
 

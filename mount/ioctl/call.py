@@ -20,12 +20,12 @@ from scoutfs.format.net import Command
 from scoutfs.format.payloads import NetSeq, parse_payload
 from scoutfs.metadata.free_space import Statfs
 from scoutfs.metadata.stable_seq import read_stable_seq
+from scoutfs.mount.handlers.lookup import read_lock
+from scoutfs.mount.handlers.runner import OperationRunner
 from scoutfs.mount.ioctl.caller import CallingThread
 from scoutfs.mount.ioctl.recalls import ExtendedServer, RecallRelay
 from scoutfs.mount.kernel_cache.inode_state import CachedInode
 from scoutfs.mount.options import MountOptions
-from scoutfs.mount.readwrite.lookup import read_lock
-from scoutfs.mount.readwrite.runner import OperationRunner
 from scoutfs.mount.volume_reader import VolumeReader
 
 ROWS_MAX = 1000

@@ -18,8 +18,8 @@ from scoutfs.format.keys import Zone
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.callers.ioctl_worker import SHARED_SIZE
+from scoutfs.mount.handlers.scans import scan_xattrs
 from scoutfs.mount.ioctl.call import ROWS_MAX, Call, entries_in
-from scoutfs.mount.readwrite.scans import scan_xattrs
 
 PARENTS_MAX = 4096
 """Maximum number of parent directories to follow when building a path.  No valid path is that deep."""

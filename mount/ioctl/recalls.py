@@ -18,8 +18,8 @@ from scoutfs.host.workers import Tier, offload
 from scoutfs.log import Log
 from scoutfs.mount.callers.processes import program_of
 from scoutfs.mount.fuse.protocol import Request
-from scoutfs.mount.readwrite.staging import StagingWaits
-from scoutfs.mount.readwrite.staging_waiters import DataWaiters, Waiter, Waits
+from scoutfs.mount.handlers.staging import StagingWaits
+from scoutfs.mount.handlers.staging_waiters import DataWaiters, Waiter, Waits
 
 INTERVAL = 0.2
 """Seconds between exchanges of waiters with the server."""

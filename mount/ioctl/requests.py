@@ -11,10 +11,10 @@ from scoutfs.files.caller import Capability
 from scoutfs.format import ioctl as abi
 from scoutfs.mount.fuse.handlers import Ioctl, OpenedFile
 from scoutfs.mount.fuse.protocol import Request
+from scoutfs.mount.handlers.loss_reports import LOSS_TEXT, ChangesLost
 from scoutfs.mount.ioctl import archive, attributes, by_number, indexes, inodes, volume
 from scoutfs.mount.ioctl.call import Call, IoctlNodeParts
 from scoutfs.mount.ioctl.caller import Callers
-from scoutfs.mount.readwrite.loss_reports import LOSS_TEXT, ChangesLost
 
 _TEXT_MAX = 1000
 """Maximum length in bytes of the error message that an `abi.ENVELOPE` ioctl returns."""

@@ -14,8 +14,8 @@ from scoutfs.files.store import QUOTA_READ_LOCK
 from scoutfs.format import ioctl as abi
 from scoutfs.format.net import Command
 from scoutfs.format.payloads import NetResizeDevices
+from scoutfs.mount.handlers.lost_changes import VOLUME
 from scoutfs.mount.ioctl.call import ROWS_MAX, Call
-from scoutfs.mount.readwrite.lost_changes import VOLUME
 
 
 async def statfs_more(call: Call) -> int:

@@ -26,7 +26,7 @@ The server revokes a lock when another node needs it.  This node then takes thes
 
 1. Lower the mode, and wait until no local request holds the lock in an incompatible mode.
 2. Invalidate the pages (`PageCacheInvalidator.give_up`).  Dirty mapped pages come back as WRITE requests.
-   Then end the block loans for these pages (`readwrite.backed_pages`).
+   Then end the block loans for these pages (`handlers.backed_pages`).
 3. Invalidate the listings and the attributes.
 4. Commit the open transaction, drop the cached items, and respond to the server.
 5. In the background, expire suspect dentries, prune unused inodes, and repeat notifications that may have been early.

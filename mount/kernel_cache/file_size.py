@@ -254,7 +254,7 @@ class FileSizes:
                     self._pages.will_cache(ino)
                     found.pages().add(start, end)
                     data = await read(held, accepts)
-                    if found.writers and self._pages.are_mappings_ended:
+                    if found.mappable_handles and self._pages.are_mappings_ended:
                         raise OSError(errno.EIO, os.strerror(errno.EIO))
                     if data is not None:
                         if Action.DROP_PAGES in action:

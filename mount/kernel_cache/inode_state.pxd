@@ -28,7 +28,7 @@ cdef class CachedInode:
     cdef public long long lookups
     cdef public unsigned long long listed_in, shared, moves
     cdef public bint unlinked, may_be_deleted, kept, has_acls, proved, set_ids, has_lock_moved, has_old_birth_time
-    cdef readonly int opens, writers, changers, cached_writers, flushers
+    cdef readonly int opens, mappable_handles, writers, cached_writers, flushers
     cdef long long _first_size
     cdef unsigned int _mode, _uid, _gid, _nlink
     cdef public object latest, birth_time

@@ -42,7 +42,7 @@ class CachedInode:
     shared: 0 if no other node has the file open; otherwise a counter that advances with each revocation of the lock
     has_lock_moved: another node may have had the lock since the last write call that extended the file
     opens: number of open handles
-    changers, cached_writers, writers: number of handles with `CHANGES`, `CACHES` and `MAPS`, respectively
+    writers, cached_writers, mappable_handles: number of handles with `CHANGES`, `CACHES` and `MAPS`, respectively
     flushers: number of handles for which the kernel sends a FLUSH at each close(2)
     latest: the inode as of its most recent open; None while the file is closed
     moves: number of times that blocks were moved to or from the file, which may leave the inode item unchanged
@@ -62,9 +62,9 @@ class CachedInode:
         self.shared = 1
         self.has_lock_moved = True
         self.opens = 0
-        self.changers = 0
-        self.cached_writers = 0
         self.writers = 0
+        self.cached_writers = 0
+        self.mappable_handles = 0
         self.flushers = 0
         self.moves = 0
         self.birth_time: int | None = None
@@ -176,10 +176,10 @@ class CachedInode:
         if not self.opens:
             self.latest = None
         if use:
-            self.changers += change
+            self.writers += change
             self.cached_writers += change if use & CACHES else 0
-            self.writers += change if use & MAPS else 0
-            self.size_state().handles_counted(self.changers, self.cached_writers)
+            self.mappable_handles += change if use & MAPS else 0
+            self.size_state().handles_counted(self.writers, self.cached_writers)
 
     def read_arrived(self, pid: int, uid: int) -> None:
         """Record a READ into the page cache by the thread `pid` of the user `uid`."""

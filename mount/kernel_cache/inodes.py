@@ -250,7 +250,7 @@ class KernelInodeCache:
         """Record that a file handle was closed."""
         found = self._inodes[ino]
         found.count_handle(-1, use, flushes)
-        if use and not found.writers:
+        if use and not found.mappable_handles:
             self.pages.mapped.discard(ino)
         self._drop_if_unused(ino, found)
 
@@ -572,7 +572,7 @@ class KernelInodeCache:
         for _, found in inodes:
             found.shared += 1
         # After a downgrade, pages stay valid unless a mapping could dirty them.
-        with_stale_pages = inodes if lost else [(ino, found) for ino, found in inodes if found.writers]
+        with_stale_pages = inodes if lost else [(ino, found) for ino, found in inodes if found.mappable_handles]
         await self.pages.give_up(lock, with_stale_pages)
         for _, found in inodes:
             found.has_lock_moved = True  # not earlier, because writes can run during the invalidation

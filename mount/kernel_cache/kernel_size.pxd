@@ -22,7 +22,7 @@ cdef class KernelSize:
     cpdef long long grace_period(self, long long size)
     cdef long long _ceiling(self)
     cpdef seen(self, long long size)
-    cpdef handles_counted(self, int changers, int cached_writers)
+    cpdef handles_counted(self, int writers, int cached_writers)
     cpdef attributes_answered(self, long long size)
     cpdef thread_seen(self, long long thread)
     cpdef set_ended(self)

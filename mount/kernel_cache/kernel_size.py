@@ -444,10 +444,10 @@ class KernelSize:
         """Record the end of a grace period, given its token: no reader still holds a page that was dropped earlier."""
         self._drops_awaited = max(self._drops_awaited, grace_period)
 
-    def handles_counted(self, changers: int, cached_writers: int) -> None:
+    def handles_counted(self, writers: int, cached_writers: int) -> None:
         """Record the number of handles with write access, and how many of them write through the page cache."""
         self._cached_writers = cached_writers
-        if not changers:
+        if not writers:
             self._write_ended()
 
     # -- events of requests --------------------------------------------------------------------------------------------

@@ -161,11 +161,11 @@ class PageCacheInvalidator:
     def is_mappable(self, ino: int) -> bool:
         """Return True if a file is open for reading and writing, so that a mapping can dirty its pages."""
         found = self._inodes.get(ino)
-        return found is not None and found.writers > 0
+        return found is not None and found.mappable_handles > 0
 
     def will_cache(self, ino: int) -> None:
         """Record that a request is about to leave pages of a file in the cache."""
-        if self._known(ino).writers:
+        if self._known(ino).mappable_handles:
             self.mapped.add(ino)
 
     async def run_admitted[Result](
@@ -352,7 +352,7 @@ class PageCacheInvalidator:
         Returns the files that may still have dirty pages, because their write-back is waiting for offline data.
         """
         self.are_mappings_ended = True
-        inos = [ino for ino, found in self._inodes.items() if found.writers]
+        inos = [ino for ino, found in self._inodes.items() if found.mappable_handles]
         return [ino for ino in inos if not await self.write_back(ino, (0, SIZE_MAX))]
 
     async def _drop_ranges(self, ino: int, ranges: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
@@ -387,7 +387,7 @@ class PageCacheInvalidator:
     def may_be_dirty(self, ino: int, start: int, end: int) -> bool:
         """Return True if a mapping may have modified a byte range that has not been written back yet."""
         found = self._known(ino)
-        if not found.writers:
+        if not found.mappable_handles:
             return False
         pages = found.pages()
         return pages.may_have(start, end) or pages.is_pending(_DIRTY, start, end) or self._group(ino).is_giving_up
@@ -564,7 +564,7 @@ class PageCacheInvalidator:
     async def _give_up(self, lock: RevokedLock, group: _Group, inodes: Sequence[tuple[int, CachedInode]]) -> None:
         """Invalidate pages in rounds, admitting the writes that block a round, until no cached page is left."""
         # Dirty mapped pages come back as WRITE requests, which must be admitted immediately.
-        timeout = 0.0 if any(found.writers for _, found in inodes) else INVALIDATION_TIMEOUT
+        timeout = 0.0 if any(found.mappable_handles for _, found in inodes) else INVALIDATION_TIMEOUT
         was_writable = lock.old_mode == LockMode.WRITE
         group.admits_programs = True
         reserve = INVALIDATION_TIMEOUT
@@ -664,7 +664,7 @@ class PageCacheInvalidator:
         for found, *_ in pages:
             found.count_invalidation(1)
         try:
-            mappable = {ino for found, ino, *_ in pages if found.writers}
+            mappable = {ino for found, ino, *_ in pages if found.mappable_handles}
             await self.bulk.invalidate([piece[1:] for piece in pages], mappable)
             for (found, _, start, length), before in zip(pages, additions):
                 found.pages().forget_refills(start, start + length, before)

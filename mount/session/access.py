@@ -13,11 +13,11 @@ from scoutfs.mount.fuse.free_space import OwnSpace
 from scoutfs.mount.fuse.handlers import Files
 from scoutfs.mount.fuse.lane import Lane
 from scoutfs.mount.fuse.protocol import Request
+from scoutfs.mount.handlers.lost_changes import LostChanges
+from scoutfs.mount.handlers.runner import OperationRunner
+from scoutfs.mount.handlers.staging_waiters import DataWaiters
 from scoutfs.mount.ioctl.caller import Callers
 from scoutfs.mount.kernel_cache.inodes import CachedInodes
-from scoutfs.mount.readwrite.lost_changes import LostChanges
-from scoutfs.mount.readwrite.runner import OperationRunner
-from scoutfs.mount.readwrite.staging_waiters import DataWaiters
 
 
 class KernelCaches(Protocol):

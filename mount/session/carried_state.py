@@ -7,7 +7,7 @@ from typing import Any
 from scoutfs.mount.control.tree import ControlTree, Directory
 from scoutfs.mount.file_locks.lost import HoldingProcess
 from scoutfs.mount.fuse.load import Load
-from scoutfs.mount.readwrite.lost_changes import LostChanges
+from scoutfs.mount.handlers.lost_changes import LostChanges
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,8 +31,8 @@ from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, OpenReply, Request
 from scoutfs.mount.fuse.spool import Spool, Spooled
 from scoutfs.mount.fuse.statfs import statvfs_of
+from scoutfs.mount.handlers.lost_changes import VOLUME, LostChanges
 from scoutfs.mount.host.direct_replies import DirectReplies
-from scoutfs.mount.readwrite.lost_changes import VOLUME, LostChanges
 from scoutfs.mount.session.inflight import InflightRequests
 from scoutfs.mount.session.syncing import commit_in_time
 from scoutfs.storage.device import DeviceError

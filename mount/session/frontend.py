@@ -22,8 +22,8 @@ from scoutfs.log import RepeatFilter
 from scoutfs.mount.callers.threads import all_threads
 from scoutfs.mount.file_locks.lost import LockedFiles, LostLocks, holders_text
 from scoutfs.mount.fuse.notify import BlockingNotifications
-from scoutfs.mount.readwrite.lookup import entry_ino, read_lock
-from scoutfs.mount.readwrite.open_file import ReadWriteOpenFile
+from scoutfs.mount.handlers.lookup import entry_ino, read_lock
+from scoutfs.mount.handlers.open_file import ReadWriteOpenFile
 from scoutfs.mount.session.access import VolumeAccess
 from scoutfs.mount.session.carried_state import Loss
 from scoutfs.mount.session.context import MountContext

@@ -20,9 +20,9 @@ from scoutfs.mount.control.control_dentry import ControlDentry
 from scoutfs.mount.control.tree import Directory
 from scoutfs.mount.fuse.free_space import FreeSpace
 from scoutfs.mount.fuse.notify import BlockingNotifications
+from scoutfs.mount.handlers.loss_reports import LOSS_TEXT, has_unreported_loss
 from scoutfs.mount.ioctl.caller import Callers
 from scoutfs.mount.ioctl.recalls import RecallRelay
-from scoutfs.mount.readwrite.loss_reports import LOSS_TEXT, has_unreported_loss
 from scoutfs.mount.session.access import VolumeAccess
 from scoutfs.mount.session.context import MountContext
 from scoutfs.mount.session.dispatch import Operations

@@ -10,12 +10,12 @@ from scoutfs.metadata.block_cache import BlockCache, cache_limit
 from scoutfs.mount.file_locks.lost import LockedFiles
 from scoutfs.mount.fuse.free_space import NoChanges
 from scoutfs.mount.fuse.protocol import Request
+from scoutfs.mount.handlers.lost_changes import LostChanges
+from scoutfs.mount.handlers.staging_waiters import DataWaiters
 from scoutfs.mount.ioctl.caller import Callers
 from scoutfs.mount.kernel_cache.directory_names import DirectoryNames
 from scoutfs.mount.kernel_cache.inodes import CachedInodes
 from scoutfs.mount.norecovery.files import NoRecoveryFiles
-from scoutfs.mount.readwrite.lost_changes import LostChanges
-from scoutfs.mount.readwrite.staging_waiters import DataWaiters
 
 
 class UntrackedCaches:

@@ -20,8 +20,8 @@ from scoutfs.host.workers import Tier, offload
 from scoutfs.log import Log
 from scoutfs.mount.callers.processes import lineage
 from scoutfs.mount.callers.threads import in_own_thread, syncfs_callers
+from scoutfs.mount.handlers.lost_changes import VOLUME, LostChanges
 from scoutfs.mount.host.sync_page import SyncPage
-from scoutfs.mount.readwrite.lost_changes import VOLUME, LostChanges
 from scoutfs.mount.session import syncing
 from scoutfs.mount.session.dispatch import Operations
 

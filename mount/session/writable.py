@@ -25,14 +25,14 @@ from scoutfs.mount.file_locks.releases import Releases
 from scoutfs.mount.fuse.handlers import Report
 from scoutfs.mount.fuse.lane import Lane
 from scoutfs.mount.fuse.protocol import Request
+from scoutfs.mount.handlers.files import ReadWriteFiles
+from scoutfs.mount.handlers.lost_changes import VOLUME, LostChanges
+from scoutfs.mount.handlers.project_space import ProjectSpace
 from scoutfs.mount.host.access_mode import MountMode
 from scoutfs.mount.ioctl.caller import Callers
 from scoutfs.mount.kernel_cache import growth
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.options import COMPACT_DELAY
-from scoutfs.mount.readwrite.files import ReadWriteFiles
-from scoutfs.mount.readwrite.lost_changes import VOLUME, LostChanges
-from scoutfs.mount.readwrite.project_space import ProjectSpace
 from scoutfs.mount.session.kernel_connection import KernelConnection
 from scoutfs.mount.session.preflight import Prepared
 

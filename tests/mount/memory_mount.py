@@ -27,10 +27,10 @@ from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.control.tree import ControlTree, control_directory
 from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.fuse.root import RootDirectory
+from scoutfs.mount.handlers.files import ReadWriteFiles
 from scoutfs.mount.host import syscalls
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.options import parse_options
-from scoutfs.mount.readwrite.files import ReadWriteFiles
 from scoutfs.mount.session.dispatch import Operations, RequestErrors
 from scoutfs.mount.session.kernel_connection import KernelConnection
 from tests.files.world import Space, World

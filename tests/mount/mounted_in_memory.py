@@ -7,9 +7,9 @@ from typing import Any
 from scoutfs.mount.control.tree import ControlTree, control_directory
 from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.fuse.root import RootDirectory
+from scoutfs.mount.handlers.files import ReadWriteFiles
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.kernel_cache.own_calls import OwnCalls
-from scoutfs.mount.readwrite.files import ReadWriteFiles
 from scoutfs.mount.session.dispatch import Operations, RequestErrors
 from tests.mount.fakes import FakeMount, UnreachableMount
 from tests.mount.memory_client import MemoryClient

@@ -11,7 +11,7 @@ from scoutfs.files.caller import ROOT
 from scoutfs.files.store import inode_request
 from scoutfs.format.net import EXTENSIONS, GreetingFlag
 from scoutfs.format.uses import FileUse
-from scoutfs.mount.readwrite import access_times, pending_reads
+from scoutfs.mount.handlers import access_times, pending_reads
 from tests.world import stdlib
 from tests.world.clients import add_client, crash_server, start_clients
 from tests.world.machine import Machine

@@ -12,9 +12,9 @@ import trio
 from scoutfs.archive.jobs.queue_releaser import LONG_WAIT
 from scoutfs.client.volume import space_requests
 from scoutfs.format.net import EXTENSIONS, GreetingFlag
-from scoutfs.mount.readwrite.allocating import Allocating
-from scoutfs.mount.readwrite.backed_pages import BackedPages
-from scoutfs.mount.readwrite.space_waits import SpaceWaits
+from scoutfs.mount.handlers.allocating import Allocating
+from scoutfs.mount.handlers.backed_pages import BackedPages
+from scoutfs.mount.handlers.space_waits import SpaceWaits
 from scoutfs.server import service as server
 from tests.mount.requests import Failed
 from tests.world.commands import ArchiveService, are_offline, init_archive, run_command, start_command

@@ -67,7 +67,7 @@ def test_a_store_to_a_mapping_during_a_lazy_unmount_either_fails_or_is_kept(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The steps between the last write-back and the last commit are slow, as during a recovery (search seed 121)."""
-    monkeypatch.setattr("scoutfs.mount.readwrite.backed_pages.BackedPages.leave", lambda _: trio.sleep(1))
+    monkeypatch.setattr("scoutfs.mount.handlers.backed_pages.BackedPages.leave", lambda _: trio.sleep(1))
     [leader] = start_without_timeouts(world, 1)
     leader.run(SystemCalls.write_file, "file", b"\0")
     stored: list[int] = []

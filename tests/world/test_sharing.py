@@ -1,7 +1,7 @@
 """Hosts that work in separate directories, and the report of those that do not."""
 
 from scoutfs.client.volume import locking
-from scoutfs.mount.readwrite.directory import LOCKS_MAX
+from scoutfs.mount.handlers.directory import LOCKS_MAX
 from tests.world import steps
 from tests.world.system_calls import SystemCalls
 from tests.world.world import World, simulated

@@ -16,6 +16,7 @@ from scoutfs.ioctl.client import ROOM, Reply
 from scoutfs.metadata.free_space import Statfs
 from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.fuse.protocol import Request
+from scoutfs.mount.handlers.runner import OperationRunner
 from scoutfs.mount.ioctl.call import IoctlNodeParts
 from scoutfs.mount.ioctl.caller import CallingThread
 from scoutfs.mount.ioctl.recalls import RecallRelay
@@ -23,7 +24,6 @@ from scoutfs.mount.ioctl.requests import handlers
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.kernel_cache.own_calls import OwnCalls
 from scoutfs.mount.options import parse_options
-from scoutfs.mount.readwrite.runner import OperationRunner
 from tests.mount.fakes import UnreachableMount
 from tests.mount.memory_client import BLOCK, MemoryClient
 

@@ -16,7 +16,7 @@ from scoutfs.files.data.writing import write
 from scoutfs.files.namespace.create import create
 from scoutfs.format import ioctl as abi
 from scoutfs.mount.fuse.protocol import Request
-from scoutfs.mount.readwrite.open_file import ReadWriteOpenFile
+from scoutfs.mount.handlers.open_file import ReadWriteOpenFile
 from tests.deadlines import until
 from tests.mount.ioctl.programs import DATA_AT, USER, Served
 from tests.mount.memory_client import Held

@@ -7,8 +7,8 @@ import trio
 
 from scoutfs.files.errors import OfflineError
 from scoutfs.format.net import Command, GreetingFlag
+from scoutfs.mount.handlers.staging_waiters import DataWaiters, KernelLocks, Waits
 from scoutfs.mount.ioctl import recalls
-from scoutfs.mount.readwrite.staging_waiters import DataWaiters, KernelLocks, Waits
 
 
 async def test_a_recall_needs_no_name(autojump_clock: object, monkeypatch: pytest.MonkeyPatch):

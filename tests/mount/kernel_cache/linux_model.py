@@ -15,9 +15,9 @@ import trio
 
 from scoutfs.host import scheduling
 from scoutfs.mount.control.tree import FIRST_INO
+from scoutfs.mount.handlers import files
 from scoutfs.mount.kernel_cache import file_size, inodes, pruning
 from scoutfs.mount.kernel_cache.own_calls import OwnCall, OwnCalls, Purpose
-from scoutfs.mount.readwrite import files
 from tests.mount.fakes import UnreachableMount
 from tests.mount.file_inode import PAGE, FileInode
 from tests.mount.kernel_world import Kernel

@@ -9,9 +9,9 @@ from scoutfs.client.connection.renewals import NodeEnded
 from scoutfs.files.namespace.rename import RenameFlag
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.host.mount_table import mount_table
+from scoutfs.mount.handlers.lookup import entry_ino
 from scoutfs.mount.host import submounts
 from scoutfs.mount.kernel_cache.directory_names import DirectoryNames
-from scoutfs.mount.readwrite.lookup import entry_ino
 from scoutfs.storage.device import DeviceError
 from tests.mount.kernel_world import Kernel
 from tests.mount.mounted_in_memory import CALLER, Mounted

@@ -11,11 +11,11 @@ import trio
 
 from scoutfs.files.data.writing import write
 from scoutfs.files.errors import NotPermitted, QuotaExceeded
+from scoutfs.mount.handlers.write import Write
 from scoutfs.mount.kernel_cache import file_size, pages
 from scoutfs.mount.kernel_cache.file_size import GRACE
 from scoutfs.mount.kernel_cache.growth import GrowthAnnouncer
 from scoutfs.mount.kernel_cache.inode_state import REFILLS_MAX
-from scoutfs.mount.readwrite.write import Write
 from tests.mount.kernel_cache.linux_model import PAGE, Thread
 from tests.mount.kernel_cache.model_file import File
 from tests.mount.requests import Failed, caller

@@ -88,7 +88,7 @@ async def test_a_silent_node_delays_only_one_request_of_a_long_write(file: File,
     await file.resize_elsewhere(10_000)
     file.client.announce_growth = lambda sizes: trio.sleep_forever()
     begun = trio.current_time()
-    with mock.patch("scoutfs.mount.readwrite.write.MAX_WRITE", PAGE):
+    with mock.patch("scoutfs.mount.handlers.write.MAX_WRITE", PAGE):
         for _ in range(4):
             await file.append(bytes(PAGE))
     assert growth.INTERVAL <= trio.current_time() - begun < 2 * growth.INTERVAL

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import trio
 
-from scoutfs.mount.readwrite.lost_changes import LostChanges
+from scoutfs.mount.handlers.lost_changes import LostChanges
 from scoutfs.mount.session.sync_writes import SyncWrites
 
 

@@ -27,7 +27,7 @@ DATA = bytes(4096) + os.urandom(MIB - 4096)
 @contextmanager
 def blocked_writer(cluster: Cluster, program: str) -> Iterator[tuple[Site, Path]]:
     """Yield a full volume and a file for which a program is waiting.  Afterwards, let the service make room for it."""
-    cluster.constants["scoutfs.mount.readwrite.space_waits.GRACE"] = 1000
+    cluster.constants["scoutfs.mount.handlers.space_waits.GRACE"] = 1000
     site = Site(cluster, size="16M")
     path = site.root / "file"
     path.write_bytes(DATA)

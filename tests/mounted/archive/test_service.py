@@ -140,7 +140,7 @@ def test_a_file_that_can_be_mapped_gets_no_page_while_it_is_partly_offline(clust
 
 
 def test_a_sparse_mapping_keeps_only_the_blocks_that_it_stores_to(cluster: Cluster):
-    cluster.constants["scoutfs.mount.readwrite.space_waits.GRACE"] = 0.5
+    cluster.constants["scoutfs.mount.handlers.space_waits.GRACE"] = 0.5
     site = Site(cluster, size="48M").init()
     with (path := site.root / "sparse").open("w+b") as file:
         file.truncate(100 * MIB)
@@ -169,7 +169,7 @@ def test_only_the_largest_writer_fails_if_the_files_do_not_all_fit(cluster: Clus
 
 
 def test_writers_do_not_wait_forever_without_a_service(cluster: Cluster):
-    cluster.constants["scoutfs.mount.readwrite.space_waits.GRACE"] = 0.5
+    cluster.constants["scoutfs.mount.handlers.space_waits.GRACE"] = 0.5
     site = Site(cluster, size="16M").init()
     assert "No space" in cluster.run("dd", "if=/dev/zero", f"of={site.root}/huge", "bs=1M", check=False).stderr
 

@@ -8,9 +8,9 @@ from scoutfs.files.inode_item import new_inode_item
 from scoutfs.format import uses
 from scoutfs.format.block import FormatError
 from scoutfs.format.uses import FileUse
-from scoutfs.mount.readwrite import pending_reads, recent_uses
-from scoutfs.mount.readwrite.pending_reads import DAY, HOUR, PendingRead, PendingReads, is_newer
-from scoutfs.mount.readwrite.recent_uses import RecentUses
+from scoutfs.mount.handlers import pending_reads, recent_uses
+from scoutfs.mount.handlers.pending_reads import DAY, HOUR, PendingRead, PendingReads, is_newer
+from scoutfs.mount.handlers.recent_uses import RecentUses
 
 
 def use(table: RecentUses, ino: int, start: float, end: float) -> FileUse:

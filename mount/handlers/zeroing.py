@@ -11,8 +11,8 @@ from scoutfs.files.data.zeroing import zero
 from scoutfs.host.event_loop import next_turn
 from scoutfs.mount.callers.credentials import changer
 from scoutfs.mount.fuse.protocol import Request
-from scoutfs.mount.readwrite.runner import OperationRunner
-from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
+from scoutfs.mount.handlers.runner import OperationRunner
+from scoutfs.mount.handlers.staging_waiters import KernelLocks, Waits
 
 
 class Zeroing:

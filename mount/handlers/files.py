@@ -59,21 +59,21 @@ from scoutfs.mount.callers.threads import (
 from scoutfs.mount.fuse.handlers import OpenedFile, Report
 from scoutfs.mount.fuse.protocol import Entry, OpenReply, Request, attributes_of
 from scoutfs.mount.fuse.root import RootDirectory
+from scoutfs.mount.handlers.allocating import Allocating
+from scoutfs.mount.handlers.directory import OpenDirectory
+from scoutfs.mount.handlers.lookup import FileLookup, entry_ino, read_lock
+from scoutfs.mount.handlers.loss_reports import before_link, before_rename
+from scoutfs.mount.handlers.lost_changes import LostChanges
+from scoutfs.mount.handlers.open_file import ReadWriteOpenFile
+from scoutfs.mount.handlers.runner import Executor, OperationRunner
+from scoutfs.mount.handlers.scans import ask_in_steps
+from scoutfs.mount.handlers.staging_waiters import KernelLocks, Waits
+from scoutfs.mount.handlers.zeroing import Zeroing
 from scoutfs.mount.host.access_mode import DEFAULT_MODE, MountMode
 from scoutfs.mount.kernel_cache.bulk_write_back import WriteBackHandle
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.kernel_cache.kernel_size import Need
 from scoutfs.mount.kernel_cache.own_calls import Purpose
-from scoutfs.mount.readwrite.allocating import Allocating
-from scoutfs.mount.readwrite.directory import OpenDirectory
-from scoutfs.mount.readwrite.lookup import FileLookup, entry_ino, read_lock
-from scoutfs.mount.readwrite.loss_reports import before_link, before_rename
-from scoutfs.mount.readwrite.lost_changes import LostChanges
-from scoutfs.mount.readwrite.open_file import ReadWriteOpenFile
-from scoutfs.mount.readwrite.runner import Executor, OperationRunner
-from scoutfs.mount.readwrite.scans import ask_in_steps
-from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
-from scoutfs.mount.readwrite.zeroing import Zeroing
 
 Result = TypeVar("Result")
 
@@ -222,7 +222,7 @@ class ReadWriteFiles(FileLookup):
         request, so the thread's current system call is checked as well.  In doubt, the result is True.
         """
         found = self._cache.known(ino)
-        if not found.changers:
+        if not found.writers:
             return False
         has_failed = found.size_state().has_failed(pid, size)
         # After a write that failed only in part, the kernel's size is below the bounds that we have for it.
@@ -241,7 +241,7 @@ class ReadWriteFiles(FileLookup):
 
     def _has_stored_pages(self, ino: int, new: NewAttributes) -> bool:
         """Return True if mappings may have dirty pages whose write-back would overwrite a new mtime."""
-        return new.mtime is not None and self._cache.known(ino).writers > 0
+        return new.mtime is not None and self._cache.known(ino).mappable_handles > 0
 
     async def _change_nothing(
         self, ino: int, change: Callable[[Executor], Awaitable[InodeItem]], request: Request
@@ -252,7 +252,7 @@ class ReadWriteFiles(FileLookup):
         the same request before any user's write to a set-id program.  That must succeed too, because the new data is in
         the page cache before the WRITE is sent, and the program must have lost its privileges by then.
         """
-        if self._cache.known(ino).changers and await in_own_thread(partial(may_write, request.pid, ino)):
+        if self._cache.known(ino).writers and await in_own_thread(partial(may_write, request.pid, ino)):
             return await self._client.run(prepare_write, ino, changer(request))
         return await change(self._client)
 
@@ -472,7 +472,7 @@ class ReadWriteFiles(FileLookup):
                 self._cache.closed(ino)
         if found.has_pages and found.is_unread(inode):
             await self.runner.access_times.watch_reads(inode, flags)
-        becomes_mappable = flags & os.O_ACCMODE == os.O_RDWR and not found.writers and found.has_pages
+        becomes_mappable = flags & os.O_ACCMODE == os.O_RDWR and not found.mappable_handles and found.has_pages
         file, info = self._opened(inode, flags, request, False)
         if not becomes_mappable:
             return file, info

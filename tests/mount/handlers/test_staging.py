@@ -7,8 +7,8 @@ import pytest
 import trio
 
 from scoutfs.files.errors import OfflineError
-from scoutfs.mount.readwrite import staging
-from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
+from scoutfs.mount.handlers import staging
+from scoutfs.mount.handlers.staging_waiters import KernelLocks, Waits
 
 
 async def test_a_stalled_scan_does_not_postpone_the_next_one(autojump_clock: object, monkeypatch: pytest.MonkeyPatch):

@@ -4,8 +4,8 @@ cimport cython
 
 from scoutfs.files.inode_item cimport InodeItem
 from scoutfs.mount.kernel_cache.inodes cimport KernelInodeCache
-from scoutfs.mount.readwrite.pending_reads cimport PendingRead, PendingReads
-from scoutfs.mount.readwrite.recent_uses cimport RecentUses
+from scoutfs.mount.handlers.pending_reads cimport PendingRead, PendingReads
+from scoutfs.mount.handlers.recent_uses cimport RecentUses
 
 
 @cython.final

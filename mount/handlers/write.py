@@ -22,9 +22,9 @@ from scoutfs.mount.callers.credentials import writer
 from scoutfs.mount.fuse.init_flags import MAX_WRITE
 from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.fuse.spool import Spooled
+from scoutfs.mount.handlers.runner import Executor, OperationRunner
+from scoutfs.mount.handlers.staging_waiters import KernelLocks, Waits
 from scoutfs.mount.kernel_cache.kernel_size import Need
-from scoutfs.mount.readwrite.runner import Executor, OperationRunner
-from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
 
 
 class _SplitAppend(Exception):

@@ -13,7 +13,7 @@ from scoutfs.files.quota_ledger import Account
 from scoutfs.files.store import QUOTA_READ_LOCK
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.mount.control.tree import FIRST_INO
-from scoutfs.mount.readwrite.lookup import read_lock
+from scoutfs.mount.handlers.lookup import read_lock
 
 FRESH = 1.0
 """Seconds for which a recount of a project's usage is reused."""

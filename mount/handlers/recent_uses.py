@@ -11,7 +11,7 @@ from collections import OrderedDict
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.format.uses import FileUse
 from scoutfs.host.memory import scaled
-from scoutfs.mount.readwrite.volume_scans import Pass, VolumeScans
+from scoutfs.mount.handlers.volume_scans import Pass, VolumeScans
 
 GAP = 1.0
 """Seconds after the last close within which an open still belongs to the same use."""

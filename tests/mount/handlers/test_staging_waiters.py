@@ -5,7 +5,7 @@ import errno
 import pytest
 
 from scoutfs.files.errors import OfflineError
-from scoutfs.mount.readwrite.staging_waiters import READS_MAX, AwaitedBlock, DataWaiters, KernelLocks, Waits
+from scoutfs.mount.handlers.staging_waiters import READS_MAX, AwaitedBlock, DataWaiters, KernelLocks, Waits
 
 
 def missing(ino: int, block: int) -> OfflineError:

@@ -335,8 +335,8 @@ class BackedPages:
 
         async def end_all() -> None:
             with suppress(ScoutfsError):
-                await self._end_oldest(ino, lambda loans: not found.writers)
-            if not found.writers:
+                await self._end_oldest(ino, lambda loans: not found.mappable_handles)
+            if not found.mappable_handles:
                 self._files.pop(ino, None)
             self._cache.forget(ino, 1)
 

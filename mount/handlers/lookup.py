@@ -36,13 +36,13 @@ from scoutfs.mount.control.root_guard import RootGuard
 from scoutfs.mount.fuse.handlers import Report
 from scoutfs.mount.fuse.protocol import Entry, Request, attributes_of
 from scoutfs.mount.fuse.root import RootDirectory
+from scoutfs.mount.handlers.directory import Lister, OpenDirectory
+from scoutfs.mount.handlers.scans import scan_xattrs
+from scoutfs.mount.handlers.staging import StagingWaits
 from scoutfs.mount.kernel_cache.directory_guard import DirectoryGuards
 from scoutfs.mount.kernel_cache.file_size import existing
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.kernel_cache.own_calls import OwnCall, Purpose
-from scoutfs.mount.readwrite.directory import Lister, OpenDirectory
-from scoutfs.mount.readwrite.scans import scan_xattrs
-from scoutfs.mount.readwrite.staging import StagingWaits
 from scoutfs.storage.device import DeviceError
 
 _XATTR_PREFIXES = (b"user.", b"trusted.", b"security.", b"scoutfs.")

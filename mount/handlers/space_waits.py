@@ -12,7 +12,7 @@ from scoutfs.files.errors import NoDataSpace
 from scoutfs.files.store import GrantNeeded
 from scoutfs.format.notices import Notice, NoticeKind
 from scoutfs.format.space import SpaceState
-from scoutfs.mount.readwrite.staging_waiters import DataWaiters, Waiter
+from scoutfs.mount.handlers.staging_waiters import DataWaiters, Waiter
 
 GRACE = 30.0
 """Seconds for which writers on a full volume wait without any sign of an archiver, which may be starting up."""

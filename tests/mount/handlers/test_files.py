@@ -102,7 +102,7 @@ async def test_create_checks_the_permission_for_the_file_of_another_user(mounted
     mounted.other_mount(write, inode.ino, 0, b"theirs", ROOT)
     with (
         mock.patch("scoutfs.mount.callers.credentials._status", return_value=(frozenset({88}), Capability(0), ())),
-        mock.patch("scoutfs.mount.readwrite.files.may_override", return_value=False),
+        mock.patch("scoutfs.mount.handlers.files.may_override", return_value=False),
     ):
         opening = mounted.operations.create(1, b"file", REGULAR, flags | os.O_CREAT, USER)
         if is_permitted:
@@ -128,7 +128,7 @@ async def test_create_succeeds_if_another_node_creates_and_removes_the_name(moun
 
 async def test_the_owner_of_a_replaced_file_cannot_remove_the_new_one(mounted, monkeypatch):
     """The kernel has checked the permissions of the previous file with this name."""
-    monkeypatch.setattr("scoutfs.mount.readwrite.files.may_override", lambda request, capability: False)
+    monkeypatch.setattr("scoutfs.mount.handlers.files.may_override", lambda request, capability: False)
     top = mounted.other_mount(create, 1, b"tmp", mounted.world.new_ino(), stat.S_IFDIR | 0o1777, ROOT).ino
     for name in (b"theirs", b"other"):
         mounted.other_mount(create, top, name, mounted.world.new_ino(), stat.S_IFREG | 0o666, ROOT)
@@ -144,7 +144,7 @@ async def test_the_owner_of_a_replaced_file_cannot_remove_the_new_one(mounted, m
 
 
 async def test_a_previous_owner_cannot_change_the_mode(mounted, monkeypatch):
-    monkeypatch.setattr("scoutfs.mount.readwrite.files.may_override", lambda request, capability: False)
+    monkeypatch.setattr("scoutfs.mount.handlers.files.may_override", lambda request, capability: False)
     ino, _ = await mounted.new()
     mounted.other_mount(set_attributes, ino, NewAttributes(mode=0o6755), ROOT)
     await refused(errno.EPERM, mounted.operations.setattr(ino, USER, mode=0o666))
@@ -192,7 +192,7 @@ async def test_chgrp_into_a_full_group_needs_privileges(mounted, monkeypatch):
     await refused(errno.EDQUOT, mounted.operations.setattr(ino, USER, gid=51))
     for gid in (51, 0):
         await mounted.operations.setattr(ino, CALLER, gid=gid)
-    monkeypatch.setattr("scoutfs.mount.readwrite.files.has_capability", lambda request, capability: True)
+    monkeypatch.setattr("scoutfs.mount.handlers.files.has_capability", lambda request, capability: True)
     await mounted.operations.setattr(ino, USER, gid=51)
 
 
@@ -359,7 +359,7 @@ async def test_an_append_continues_if_space_was_freed_after_its_first_part(mount
             raise failures.pop()
         return write(batch, ino, offset, *arguments)
 
-    with mock.patch("scoutfs.mount.readwrite.write.write", write_unless_full):
+    with mock.patch("scoutfs.mount.handlers.write.write", write_unless_full):
         assert await mounted.operations.write(handle, 0, contents, access | os.O_APPEND, CALLER) == len(contents)
     assert (mounted.world.contents(ino), failures) == (contents, [])
 
@@ -382,7 +382,7 @@ async def test_only_an_administrator_opens_a_retained_file_for_writing(mounted, 
     await refused(errno.EPERM, open_and_close(os.O_RDWR | os.O_APPEND))
     await refused(errno.EPERM, open_and_close(os.O_WRONLY))
     await open_and_close(os.O_RDONLY)
-    with mock.patch("scoutfs.mount.readwrite.files.has_capability", lambda _, wanted: wanted == Capability.SYS_ADMIN):
+    with mock.patch("scoutfs.mount.handlers.files.has_capability", lambda _, wanted: wanted == Capability.SYS_ADMIN):
         await open_and_close(os.O_RDWR)
 
 

@@ -15,7 +15,7 @@ from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.files.store import inode_request
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fuse import dispatcher
-from scoutfs.mount.readwrite import extent_tables
+from scoutfs.mount.handlers import extent_tables
 from tests.mount.requests import Failed
 from tests.world.machine import Machine
 from tests.world.operations import Operations

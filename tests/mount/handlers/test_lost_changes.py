@@ -4,8 +4,8 @@ from functools import partial
 
 import pytest
 
-from scoutfs.mount.readwrite import loss_reports
-from scoutfs.mount.readwrite.lost_changes import VOLUME, LostChanges
+from scoutfs.mount.handlers import loss_reports
+from scoutfs.mount.handlers.lost_changes import VOLUME, LostChanges
 
 INIT, SCRIPT, OTHER_SCRIPT, THREAD = 1, 10, 20, 21
 FILE = 7

@@ -29,10 +29,10 @@ from scoutfs.format.payloads import LockMode
 from scoutfs.format.uses import FileUse
 from scoutfs.host.event_loop import next_turn
 from scoutfs.locks.ranges import LOCK_GROUP
+from scoutfs.mount.handlers.pending_reads import DAY, HOUR, PendingRead, PendingReads, is_newer
+from scoutfs.mount.handlers.recent_uses import RecentUses
 from scoutfs.mount.host.access_mode import MountMode
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
-from scoutfs.mount.readwrite.pending_reads import DAY, HOUR, PendingRead, PendingReads, is_newer
-from scoutfs.mount.readwrite.recent_uses import RecentUses
 
 INTERVAL = 30.0
 """Seconds between two rounds of the background task."""

@@ -15,10 +15,10 @@ from scoutfs.files.data.unwritten import RECOUNTED_MAX, set_unwritten_blocks
 from scoutfs.files.data.writing import preallocate, write
 from scoutfs.files.errors import NoDataSpace
 from scoutfs.mount.fuse.protocol import Request
-from scoutfs.mount.readwrite.staging import StagingWaits
+from scoutfs.mount.handlers.staging import StagingWaits
 from tests.files.world import BLOCK
+from tests.mount.handlers.test_backed_pages import KEEP_SIZE, ZERO_RANGE, File, file
 from tests.mount.mounted_in_memory import CALLER, Mounted
-from tests.mount.readwrite.test_backed_pages import KEEP_SIZE, ZERO_RANGE, File, file
 from tests.mount.requests import refused
 
 __all__ = ["file"]

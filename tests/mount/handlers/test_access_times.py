@@ -2,7 +2,7 @@
 
 import trio.testing
 
-from scoutfs.mount.readwrite import access_times
+from scoutfs.mount.handlers import access_times
 from tests.deadlines import until
 from tests.mount.kernel_world import Kernel
 from tests.mount.mounted_in_memory import CALLER, Mounted

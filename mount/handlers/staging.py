@@ -54,13 +54,13 @@ from scoutfs.mount.callers.threads import (
     system_call,
     truncated_size,
 )
+from scoutfs.mount.handlers.backed_pages import BackedPages
+from scoutfs.mount.handlers.blocking_waiters import HostThreads, StuckThreads, obstacles
+from scoutfs.mount.handlers.scans import ask_in_steps
+from scoutfs.mount.handlers.space_waits import SpaceWaits
+from scoutfs.mount.handlers.staging_waiters import DataWaiters, KernelLocks, Waiter, Waits
 from scoutfs.mount.kernel_cache.follow_ups import NAMES_TIMEOUT
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
-from scoutfs.mount.readwrite.backed_pages import BackedPages
-from scoutfs.mount.readwrite.blocking_waiters import HostThreads, StuckThreads, obstacles
-from scoutfs.mount.readwrite.scans import ask_in_steps
-from scoutfs.mount.readwrite.space_waits import SpaceWaits
-from scoutfs.mount.readwrite.staging_waiters import DataWaiters, KernelLocks, Waiter, Waits
 
 SCAN_INTERVAL = 0.25
 """Seconds between two scans for blocked threads.  A thread counts as blocked if two scans find it in the same sleep."""

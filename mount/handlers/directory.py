@@ -23,9 +23,9 @@ from scoutfs.metadata.blocks import StaleBlockError
 from scoutfs.mount.control import tree
 from scoutfs.mount.fuse.handlers import Report
 from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, attributes_of
+from scoutfs.mount.handlers.entries import EntryReader, Part
 from scoutfs.mount.kernel_cache.directories import decode
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
-from scoutfs.mount.readwrite.entries import EntryReader, Part
 
 FIRST_LISTED, MOST_LISTED = 24, 1024
 """Initial and maximum number of entries to read for one reply.  The initial number fits into the smallest reply."""

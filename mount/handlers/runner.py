@@ -16,16 +16,16 @@ from scoutfs.host.event_loop import next_turn
 from scoutfs.log import Log
 from scoutfs.mount.fuse.buffers import ReplyBuffers
 from scoutfs.mount.fuse.prefetch import Prefetcher
+from scoutfs.mount.handlers.access_times import AccessTimes
+from scoutfs.mount.handlers.backed_pages import BackedPages
+from scoutfs.mount.handlers.extent_tables import ExtentTables
+from scoutfs.mount.handlers.loss_reports import report_loss
+from scoutfs.mount.handlers.lost_changes import LostChanges
+from scoutfs.mount.handlers.staging import StagingWaits
+from scoutfs.mount.handlers.staging_waiters import KernelLocks, Waits
+from scoutfs.mount.handlers.write_order import WriteOrder
 from scoutfs.mount.host.access_mode import DEFAULT_MODE, MountMode
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
-from scoutfs.mount.readwrite.access_times import AccessTimes
-from scoutfs.mount.readwrite.backed_pages import BackedPages
-from scoutfs.mount.readwrite.extent_tables import ExtentTables
-from scoutfs.mount.readwrite.loss_reports import report_loss
-from scoutfs.mount.readwrite.lost_changes import LostChanges
-from scoutfs.mount.readwrite.staging import StagingWaits
-from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
-from scoutfs.mount.readwrite.write_order import WriteOrder
 
 
 class Executor(Protocol):

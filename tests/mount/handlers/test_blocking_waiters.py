@@ -1,8 +1,8 @@
 """Choice of the waiters that give way."""
 
 from scoutfs.mount.callers.threads import Sleep, SystemCall
-from scoutfs.mount.readwrite.blocking_waiters import HostThreads, StuckThreads, obstacles
-from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waiter, Waits
+from scoutfs.mount.handlers.blocking_waiters import HostThreads, StuckThreads, obstacles
+from scoutfs.mount.handlers.staging_waiters import KernelLocks, Waiter, Waits
 
 FILE, TARGET = frozenset({7}), frozenset({8})
 WRITER = Waiter(7, 0, Waits.WRITE, KernelLocks(1, inode=True))

@@ -4,8 +4,8 @@ cimport cython
 
 from scoutfs.files.inode_item cimport InodeItem
 from scoutfs.mount.fuse.protocol cimport Entry, OpenReply, Request
-from scoutfs.mount.readwrite.lookup cimport FileLookup
-from scoutfs.mount.readwrite.open_file cimport ReadWriteOpenFile
+from scoutfs.mount.handlers.lookup cimport FileLookup
+from scoutfs.mount.handlers.open_file cimport ReadWriteOpenFile
 
 
 @cython.final

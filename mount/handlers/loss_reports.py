@@ -10,9 +10,9 @@ from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.host.event_loop import next_turn
 from scoutfs.mount.callers.processes import lineage
 from scoutfs.mount.callers.threads import ignores_sync_errors, in_own_thread, is_untraceable, system_call
-from scoutfs.mount.readwrite.lookup import entry_ino, read_lock
-from scoutfs.mount.readwrite.lost_changes import VOLUME, LostChanges
-from scoutfs.mount.readwrite.scans import find_links
+from scoutfs.mount.handlers.lookup import entry_ino, read_lock
+from scoutfs.mount.handlers.lost_changes import VOLUME, LostChanges
+from scoutfs.mount.handlers.scans import find_links
 
 LOSS_TEXT = (
     "this node was fenced, which discarded changes that had not been synced: check the files that were written shortly"

@@ -17,8 +17,8 @@ from scoutfs.files.data.truncate import set_size
 from scoutfs.files.data.writing import preallocate, write
 from scoutfs.files.quota_rules import parse_rule
 from scoutfs.format.payloads import LockMode
-from scoutfs.mount.readwrite import backed_pages
-from scoutfs.mount.readwrite.space_waits import SpaceWaits
+from scoutfs.mount.handlers import backed_pages
+from scoutfs.mount.handlers.space_waits import SpaceWaits
 from tests.deadlines import until
 from tests.files.world import BLOCK, Space
 from tests.mount.kernel_world import Kernel

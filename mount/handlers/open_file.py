@@ -24,12 +24,12 @@ from scoutfs.mount.fuse.buffers import ZEROS
 from scoutfs.mount.fuse.prefetch import FileView
 from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.fuse.spool import Spooled
+from scoutfs.mount.handlers.backed_pages import Unprepared
+from scoutfs.mount.handlers.runner import OperationRunner
+from scoutfs.mount.handlers.scans import ask_in_steps
+from scoutfs.mount.handlers.staging_waiters import KernelLocks, Waits
+from scoutfs.mount.handlers.write import Write, whole_blocks
 from scoutfs.mount.kernel_cache.inode_state import CACHES, CHANGES, MAPS
-from scoutfs.mount.readwrite.backed_pages import Unprepared
-from scoutfs.mount.readwrite.runner import OperationRunner
-from scoutfs.mount.readwrite.scans import ask_in_steps
-from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
-from scoutfs.mount.readwrite.write import Write, whole_blocks
 
 CACHED_OFFLINE_MAX = 1024
 """Number of offline blocks up to which an O_RDWR handle uses the page cache.  It is cheap to recall so few."""
@@ -79,10 +79,10 @@ class ReadWriteOpenFile:
         size = found.size_state()
         maps_direct_io = self._cache.maps_direct_io
         if access == O_WRONLY:
-            self.direct_io = flags & O_APPEND != 0 or not (found.writers and found.cached_writers)
+            self.direct_io = flags & O_APPEND != 0 or not (found.mappable_handles and found.cached_writers)
         elif access == O_RDWR and maps_direct_io and not found.cached_writers:
             is_mostly_offline = inode is not None and inode.offline_blocks > CACHED_OFFLINE_MAX
-            self.direct_io = flags & O_APPEND != 0 or found.writers > 0 or is_mostly_offline
+            self.direct_io = flags & O_APPEND != 0 or found.mappable_handles > 0 or is_mostly_offline
         else:
             self.direct_io = False
         self.direct_io |= size.is_unreachable and not size.is_expected()
@@ -186,7 +186,7 @@ class ReadWriteOpenFile:
 
     async def _read_once_staged(self, offset: int, size: int, pages: bool, pid: int, uid: int) -> Buffer:
         # A later write recalls the rest itself, but a store cannot.  The mapping may belong to another handle.
-        is_read_only = not self.wants_recall and not (pages and self._cache.known(self.ino).writers)
+        is_read_only = not self.wants_recall and not (pages and self._cache.known(self.ino).mappable_handles)
         locks = KernelLocks(pid, whole_blocks(offset, size) if pages else None, False, uid, is_read_only)
         if pages:
             attempt = partial(self._read_pages, offset, size, pid, uid)
@@ -324,7 +324,7 @@ class ReadWriteOpenFile:
             extents = read_map(items, self.ino, client.total_data_blocks, first, last, self._extents.ahead(first))
             self._extents.add(extents)
         pieces = extents.pieces(first, last)
-        if pages and self._cache.known(self.ino).writers:
+        if pages and self._cache.known(self.ino).mappable_handles:
             if self._inode.offline_blocks and self._has_archive is not False:
                 if self._has_archive is None:
                     raise Unprepared(is_offline=True)

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from scoutfs.mount.callers.threads import Sleep, SystemCall, is_msync
-from scoutfs.mount.readwrite.staging_waiters import Waiter
+from scoutfs.mount.handlers.staging_waiters import Waiter
 
 FROZEN_AFTER = 2.0
 """Seconds for which a thread may be blocked on an unknown file before all requests that might block it are failed."""

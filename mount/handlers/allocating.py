@@ -10,8 +10,8 @@ from scoutfs.files.store import GrantNeeded, inode_request
 from scoutfs.format.notices import NetBlocks, Notice, NoticeKind
 from scoutfs.host.event_loop import next_turn
 from scoutfs.locks.ranges import LOCK_GROUP
-from scoutfs.mount.readwrite.backed_pages import without
-from scoutfs.mount.readwrite.runner import OperationRunner
+from scoutfs.mount.handlers.backed_pages import without
+from scoutfs.mount.handlers.runner import OperationRunner
 
 
 class Allocating:
