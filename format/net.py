@@ -98,6 +98,7 @@ class GreetingFlag(IntFlag):
     QUORUM = 2
     LOAD = 1 << 36
     COMMIT_LOGS = 1 << 40
+    GRANT_ROOTS = 1 << 42
     SPACE = 1 << 44
     NOTICES = 1 << 46
     VOLUME_KEY = 1 << 45
@@ -141,6 +142,7 @@ EXTENSIONS = (
     | GreetingFlag.NOTICES
     | GreetingFlag.SPACE
     | GreetingFlag.LOAD
+    | GreetingFlag.GRANT_ROOTS
 )
 """The extensions that a client offers in its greeting.  The server replies with the subset it supports (spec 07 §3)."""
 

@@ -12,6 +12,7 @@ import trio
 
 from scoutfs.client.volume.item_cache import RootsNeeded
 from scoutfs.client.volume.volume_client import VolumeClient
+from scoutfs.client.volume.walks import AHEAD_MAX
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.data.unwritten import read_recounted_inode
 from scoutfs.files.inode_item import InodeItem
@@ -29,8 +30,6 @@ from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 
 FIRST_LISTED, MOST_LISTED = 24, 1024
 """Initial and maximum number of entries to read for one reply.  The initial number fits into the smallest reply."""
-LOCKS_MAX = 16
-"""Maximum number of locks that one reply acquires.  `ls` of many homes would otherwise disturb the host of each."""
 
 
 class _Attributes(NamedTuple):
@@ -64,7 +63,10 @@ class Lister:
         if part.outdated and self._cache.keeps_dentries(dir_ino, part.generation):
             # If another node has just used the directory, it probably holds the locks of the entries too.  Do not take
             # them away for attributes that the listing can do without.
-            attributes = await self._attributes(part, all=not self._cache.was_taken(dir_ino))
+            is_quiet = not self._cache.was_taken(dir_ino)
+            if is_quiet:
+                self._client.walks.listed(dir_ino, part.inos, is_first=start <= 0)
+            attributes = await self._attributes(part, all=is_quiet)
         # A listing makes the kernel invalidate the directory's atime.
         self._cache.directories.outdate(dir_ino)
         # No checkpoint from here on, or a lock could be revoked before the kernel gets the reply.
@@ -123,8 +125,9 @@ class Lister:
         """
         inos = sorted(ino for ino in part.outdated if ino < tree.FIRST_INO)
         groups = {ino // LOCK_GROUP for ino in inos}
-        if all and len(groups) > LOCKS_MAX:
-            all = sum(not self._client.generation(group * LOCK_GROUP) for group in groups) <= LOCKS_MAX
+        # `ls` of many homes must not disturb the host of each.
+        if all and len(groups) > AHEAD_MAX:
+            all = sum(not self._client.generation(group * LOCK_GROUP) for group in groups) <= AHEAD_MAX
         if all:
             self._client.lock_ahead(groups, LockMode.READ)
         found = {}

@@ -568,7 +568,7 @@ class KernelInodeCache:
             return
         self.notifier.lock_moved(first // LOCK_GROUP)
         lost = not may_read(lock.new_mode)
-        inodes = [(ino, found) for ino in range(first, first + LOCK_GROUP) if (found := self._inodes.get(ino))]
+        inodes = [(ino, self._inodes[ino]) for ino in filter(self._inodes.__contains__, _inos_under(lock.start))]
         for _, found in inodes:
             found.shared += 1
         # After a downgrade, pages stay valid unless a mapping could dirty them.

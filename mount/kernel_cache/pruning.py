@@ -109,7 +109,9 @@ class InodePruning:
 
     def _not_open(self, group: int) -> dict[int, CachedInode]:
         numbers = range(max(group * LOCK_GROUP, ROOT_INO + 1), (group + 1) * LOCK_GROUP)
-        return {ino: found for ino in numbers if (found := self._inodes.get(ino)) and not found.opens}
+        return {
+            ino: self._inodes[ino] for ino in filter(self._inodes.__contains__, numbers) if not self._inodes[ino].opens
+        }
 
     async def run(self) -> None:
         """Send the queued notifications until cancelled."""

@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.caller import Caller
+from scoutfs.files.items import NUMBER_MAX, key_of
 from scoutfs.files.long_scans import Progress
 from scoutfs.files.quota_index import RuleIndex
 from scoutfs.files.quota_ledger import Account, Ledger, Usage
@@ -37,7 +38,7 @@ from scoutfs.format.checksum import Buffer
 from scoutfs.format.keys import ORPHAN_TYPE, RENAME_TYPE, InodeIndexType, Key, Zone
 from scoutfs.format.payloads import LockMode
 from scoutfs.format.srch import SearchEntry
-from scoutfs.locks.ranges import LOCK_GROUP, LockRange, index_lock, inode_lock, lock_of
+from scoutfs.locks.ranges import LOCK_GROUP, LockRange, index_lock, lock_of
 from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.snapshot import Batch
 
@@ -273,7 +274,9 @@ class OperationContext(NamedTuple):
 @lru_cache(maxsize=4096)
 def inode_request(group: int, mode: LockMode = LockMode.WRITE) -> LockRequest:
     """Return the request for the lock of an inode group; `group` is the inode number // LOCK_GROUP."""
-    return _request(LockClass.INODES, inode_lock(group * LOCK_GROUP), mode)
+    first = group * LOCK_GROUP
+    end = key_of(Zone.FS, first + LOCK_GROUP - 1, 255, NUMBER_MAX, NUMBER_MAX, 255)
+    return LockRequest(LockClass.INODES, key_of(Zone.FS, first, 0, 0, 0, 0), end, mode)
 
 
 @lru_cache(maxsize=64)

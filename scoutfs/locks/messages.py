@@ -3,15 +3,24 @@
 A lock's name is the first key that it covers, in its 27-byte sort form.
 """
 
+import struct
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from scoutfs.format.block import FormatError, build
+from scoutfs.format.block import FormatError
 from scoutfs.format.keys import Key
-from scoutfs.format.payloads import LockMode, NetLock, build_lock_recover, parse_lock_recover, parse_payload
+from scoutfs.format.payloads import LockMode, NetLock, build_lock_recover, parse_lock_recover
 
 NO_KEY = Key.ZEROS.sort_bytes
 """Smallest possible lock name, at which lock recovery starts."""
+
+_PAYLOAD = struct.Struct("<QQQBBB5xQBB6x")
+"""Equivalent of `NetLock` that is several times faster."""
+_SORT_FORM = struct.Struct(">BQBQQB")
+_MODES = tuple(sorted(LockMode))
+
+LOCK_SIZE = _PAYLOAD.size
+"""Bytes of a lock in a LOCK message.  Extensions add more after them."""
 
 
 class LockMessage(NamedTuple):
@@ -24,42 +33,29 @@ class LockMessage(NamedTuple):
 
     def build(self) -> bytes:
         """Encode the 48-byte payload of a LOCK message."""
-        return build(NetLock, self.fields(), "lock")
-
-    def fields(self) -> dict[str, Any]:
-        """Return the fields of a `scoutfs.format.payloads.NetLock`."""
-        key = Key.from_sort_bytes(self.key)
-        names = ("first", "second", "third", "fourth", "zone", "type")
-        return {
-            "key": {name: getattr(key, name) for name in names},
-            "write_seq": self.write_seq,
-            "old_mode": self.old_mode,
-            "new_mode": self.new_mode,
-            "garbage": bytes(6),
-        }
+        zone, first, type, second, third, fourth = _SORT_FORM.unpack(self.key)
+        return _PAYLOAD.pack(first, second, third, fourth, zone, type, self.write_seq, self.old_mode, self.new_mode)
 
     @classmethod
     def parse(cls, payload: bytes) -> LockMessage:
         """Decode the payload of a LOCK message.  Raises FormatError if it is not 48 bytes or has an invalid mode."""
-        return cls._of(parse_payload(NetLock, payload, "LOCK"))
-
-    @classmethod
-    def _of(cls, raw: Any) -> LockMessage:
-        key = Key(raw.key.zone, raw.key.first, raw.key.type, raw.key.second, raw.key.third, raw.key.fourth)
-        try:
-            return cls(key.sort_bytes, LockMode(raw.old_mode), LockMode(raw.new_mode), raw.write_seq)
-        except ValueError as error:
-            raise FormatError(f"lock {key}: {error}") from error
+        if len(payload) != LOCK_SIZE:
+            raise FormatError(f"LOCK with {len(payload)} bytes of payload, expected {LOCK_SIZE}")
+        first, second, third, fourth, zone, type, write_seq, old_mode, new_mode = _PAYLOAD.unpack(payload)
+        key = _SORT_FORM.pack(zone, first, type, second, third, fourth)
+        if (highest := max(old_mode, new_mode)) >= len(_MODES):
+            raise FormatError(f"lock {Key.from_sort_bytes(key)}: {highest} is not a valid LockMode")
+        return cls(key, _MODES[old_mode], _MODES[new_mode], write_seq)
 
 
 def parse_recovered(payload: bytes) -> list[LockMessage]:
     """Decode the locks in a LOCK_RECOVER response; an empty list ends the report.  Raises FormatError."""
-    return [LockMessage._of(raw) for raw in parse_lock_recover(payload)]
+    return [LockMessage.parse(NetLock.build(raw)) for raw in parse_lock_recover(payload)]
 
 
 def build_recovered(locks: Sequence[LockMessage]) -> bytes:
     """Encode a LOCK_RECOVER response with up to 22 locks."""
-    return build_lock_recover([lock.fields() for lock in locks])
+    return build_lock_recover([NetLock.parse(lock.build()) for lock in locks])
 
 
 _READ = LockMode.READ

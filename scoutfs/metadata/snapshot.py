@@ -4,18 +4,19 @@ The newest version of an item wins, and a deletion item hides all older versions
 totals, whose items are deltas that are summed across the trees.
 """
 
+import struct
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from functools import cached_property
+from itertools import batched
 from operator import itemgetter
 from typing import NamedTuple
 
-from scoutfs.format.block import FormatError
+from scoutfs.format.block import FormatError, Ref
 from scoutfs.format.btree import ItemFlag
 from scoutfs.format.btree_columns import Leaf
 from scoutfs.format.hashes import bloom_bits
 from scoutfs.format.keys import Key, Zone
-from scoutfs.format.payloads import NetRoots
 from scoutfs.locks.ranges import LOCK_GROUP, bloom_key
 from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY, NO_ROOT, Btree, CoveringLeaf, Root, after, before
@@ -170,7 +171,7 @@ class Snapshot(Batches):
         if len(self._trees) == 1:
             return self._trees
         if first[0] != Zone.FS:
-            return self._trees_under(first, last)
+            return self._trees_under(bloom_key(Key.from_sort_bytes(first), Key.from_sort_bytes(last)))
         group = int.from_bytes(first[:9], "big") // LOCK_GROUP
         if group != int.from_bytes(last[:9], "big") // LOCK_GROUP:
             return self._trees
@@ -178,13 +179,12 @@ class Snapshot(Batches):
         if found is None:
             if len(self._trees_of_groups) >= _GROUPS_KEPT:
                 self._trees_of_groups.clear()
-            found = self._trees_under(first, last)
+            found = self._trees_under(Key(Zone.FS, int.from_bytes(first[1:9], "big") & -LOCK_GROUP).build())
             self._trees_of_groups[group] = found
         return found
 
-    def _trees_under(self, first: bytes, last: bytes) -> list[tuple[LogTree | None, Btree]]:
-        """Return the trees whose bloom filters do not exclude items from `first` to `last`."""
-        start = bloom_key(Key.from_sort_bytes(first), Key.from_sort_bytes(last))
+    def _trees_under(self, start: bytes | None) -> list[tuple[LogTree | None, Btree]]:
+        """Return the trees whose bloom filters do not exclude items under a lock; `start` is from `bloom_key`."""
         if start is None:
             return self._trees
         bits = bloom_bits(start)
@@ -290,22 +290,21 @@ def _start_of_kind(first: bytes, last: bytes) -> bytes:
     return max(first, DELTA_FIRST) if last >= DELTA_FIRST else first
 
 
-ROOTS_SIZE = NetRoots.sizeof()
+_ROOTS = struct.Struct("<" + 3 * "QQB7x")
+"""Equivalent of `scoutfs.format.payloads.NetRoots` that is several times faster."""
+
+ROOTS_SIZE = _ROOTS.size
 """Size of the response to GET_ROOTS: 72 bytes."""
 
 
 def build_roots(roots: Roots) -> bytes:
     """Encode the response to GET_ROOTS, which does not include `log_merge`."""
-    return NetRoots.build({name: _fields(getattr(roots, name)) for name in ("fs_root", "logs_root", "srch_root")})
+    return _ROOTS.pack(*(field for root in roots[:3] for field in (*root.ref, root.height)))
 
 
 def parse_roots(payload: bytes) -> Roots:
     """Decode the response to GET_ROOTS.  Raises FormatError unless it is exactly 72 bytes long."""
     if len(payload) != ROOTS_SIZE:
         raise FormatError(f"roots of {len(payload)} bytes, expected {ROOTS_SIZE}")
-    raw = NetRoots.parse(payload)
-    return Roots(Root.of(raw.fs_root), Root.of(raw.logs_root), Root.of(raw.srch_root))
-
-
-def _fields(root: Root) -> dict[str, object]:
-    return {"ref": {"blkno": root.ref.blkno, "seq": root.ref.seq}, "height": root.height}
+    roots = batched(_ROOTS.unpack(payload), 3, strict=True)
+    return Roots(*(Root(Ref(blkno, seq), height) for blkno, seq, height in roots))

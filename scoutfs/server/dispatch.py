@@ -20,7 +20,7 @@ from scoutfs.format.superblock import VolumeOptions
 from scoutfs.log import Log, RepeatFilter
 from scoutfs.metadata.free_space import Statfs
 from scoutfs.metadata.shared_trees.items import Declined
-from scoutfs.metadata.snapshot import ROOTS_SIZE, Roots, build_roots
+from scoutfs.metadata.snapshot import ROOTS_SIZE
 from scoutfs.network.session import PeerRequest, ServerSession, SessionError
 from scoutfs.server.load_board import LoadBoard
 from scoutfs.server.locks.lock_and_omap import LockAndOmapService
@@ -51,6 +51,10 @@ def _refuse(session: ServerSession, request: PeerRequest, text: str) -> None:
 
 def _disconnect(session: ServerSession, request: PeerRequest, text: str) -> None:
     raise SessionError(text)
+
+
+def _send_roots(roots: Callable[[], bytes], rid: int, session: ServerSession, request: PeerRequest) -> None:
+    session.respond(request, roots())
 
 
 def _send_empty_roots(session: ServerSession, request: PeerRequest, text: str) -> None:
@@ -84,7 +88,7 @@ class RequestDispatcher:
     load: handles the requests for the load of the nodes
     commit_logs: returns the response to COMMIT_LOGS
     statfs: counts the free space
-    roots: reads the roots of the committed trees
+    roots: returns the response to GET_ROOTS
     farewell, prove_dead, health, faults, renew: handle FAREWELL, PROVE_DEAD, GET_HEALTH, GET_FAULTS and RENEW
     members: returns the response to MEMBERS
     spawn: starts the tasks that answer requests
@@ -99,7 +103,7 @@ class RequestDispatcher:
         load: LoadBoard,
         commit_logs: Callable[[int, bytes], Awaitable[bytes]],
         statfs: Callable[[], Awaitable[Statfs]],
-        roots: Callable[[], Awaitable[Roots]],
+        roots: Callable[[], bytes],
         farewell: Handler,
         prove_dead: Handler,
         health: Handler,
@@ -118,13 +122,12 @@ class RequestDispatcher:
         self._counters = counters
         self._failures = RepeatFilter(log)
         task = self._in_task
-        shared = self._shared
         board = RecallBoard()
         self._routes = {
             Command.ALLOC_INODES: _Route(task(volume.alloc_inodes), NetCount),
             Command.GET_LOG_TREES: _Route(task(volume.get_log_trees)),
             Command.COMMIT_LOG_TREES: _Route(task(partial(space.watch_commit, volume.commit_log_trees)), LogTrees),
-            Command.GET_ROOTS: _Route(shared("reading the roots", roots, build_roots), wrong_size=_send_empty_roots),
+            Command.GET_ROOTS: _Route(partial(_send_roots, roots), wrong_size=_send_empty_roots),
             Command.GET_LAST_SEQ: _Route(task(volume.get_last_seq)),
             Command.LOCK: _Route(locks.lock, NetLock, _disconnect),
             Command.SRCH_GET_COMPACT: _Route(task(volume.srch_get_compact)),
@@ -136,7 +139,7 @@ class RequestDispatcher:
             Command.SET_VOLOPT: _Route(task(volume.set_volopt), VolumeOptions),
             Command.CLEAR_VOLOPT: _Route(task(volume.clear_volopt), VolumeOptions),
             Command.RESIZE_DEVICES: _Route(task(volume.resize_devices), NetResizeDevices),
-            Command.STATFS: _Route(shared("statfs", statfs, Statfs.build)),
+            Command.STATFS: _Route(_SharedStatfs(statfs, spawn, wake, log).request),
             Command.FAREWELL: _Route(farewell, None, _disconnect),
             Command.PROVE_DEAD: _Route(prove_dead, NetRid),
             Command.GET_HEALTH: _Route(health),
@@ -210,22 +213,11 @@ class RequestDispatcher:
         session.respond(request, payload, error)
         self._wake()
 
-    def _shared[Read](self, name: str, read: Callable[[], Awaitable[Read]], build: Callable[[Read], bytes]) -> Handler:
-        """Return a handler that lets concurrent requests share one call of `read`.  `name` is used in the log."""
 
-        async def payload() -> bytes:
-            return build(await read())
+class _SharedStatfs:
+    """A batched count of the free space: each count answers all the requests that arrived before it started."""
 
-        return _SharedRead(name, payload, self._spawn, self._wake, self._log).request
-
-
-class _SharedRead:
-    """A batched read of the volume: each read answers all the requests that arrived before it started."""
-
-    def __init__(
-        self, name: str, read: Callable[[], Awaitable[bytes]], spawn: Spawn, wake: Callable[[], None], log: Log
-    ) -> None:
-        self._name = name
+    def __init__(self, read: Callable[[], Awaitable[Statfs]], spawn: Spawn, wake: Callable[[], None], log: Log) -> None:
         self._read = read
         self._spawn = spawn
         self._wake = wake
@@ -246,9 +238,9 @@ class _SharedRead:
             payload = b""
             error = NetError.NONE
             try:
-                payload = await self._read()
+                payload = (await self._read()).build()
             except ScoutfsError as failure:
-                self._log(logging.ERROR, f"{self._name} failed: {failure}")
+                self._log(logging.ERROR, f"statfs failed: {failure}")
                 error = NetError.from_errno(failure.errno)
             for session, request in requests:
                 session.respond(request, payload, error)

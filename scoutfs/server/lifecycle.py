@@ -27,11 +27,9 @@ from scoutfs.host.workers import offload, run_in_thread
 from scoutfs.keys.current import CurrentKeys
 from scoutfs.keys.volume_keys import VolumeKeys
 from scoutfs.log import DamageLog, Log
-from scoutfs.metadata.btree import Root
 from scoutfs.metadata.free_space import Statfs, count_free
 from scoutfs.metadata.shared_trees.group_commit import GroupCommit, OpenTransactions
 from scoutfs.metadata.shared_trees.log_trees import all_log_trees
-from scoutfs.metadata.snapshot import Roots
 from scoutfs.network.connection import KEEPALIVE_DEFAULT_MS, host_answers
 from scoutfs.network.listener import Listener, listen
 from scoutfs.network.socket_owners import PeerCheck
@@ -487,7 +485,6 @@ class ServerRun:
             membership=membership,
             data_size=lambda: volume.data.size,
             statfs=partial(self._statfs, self._volume),
-            roots=partial(self._roots, self._volume),
             running_members=self._running_members,
             surroundings=surroundings,
             log=server.log,
@@ -569,10 +566,6 @@ class ServerRun:
 
     async def _statfs(self, volume: GroupCommit) -> Statfs:
         return await volume.change(lambda current: count_free(volume.reader, current.stable))
-
-    async def _roots(self, volume: GroupCommit) -> Roots:
-        raw = volume.stable.raw
-        return Roots(*(Root.of(raw[name]) for name in Roots._fields))
 
     def _stop_timeout(self, blocks: Blocks, leader: Leader) -> float:
         """Return the seconds to wait for a previous leader to record STOP before fencing it."""

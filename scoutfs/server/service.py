@@ -21,7 +21,6 @@ from scoutfs.format.payloads import HEALTH_ABSENT_MAX, NetHealth, NetRid
 from scoutfs.log import Log, RepeatFilter
 from scoutfs.metadata.free_space import Statfs
 from scoutfs.metadata.shared_trees.group_commit import GroupCommit
-from scoutfs.metadata.snapshot import Roots
 from scoutfs.network.connection import LINGER, Connection
 from scoutfs.network.framing import Frame, greeting_response
 from scoutfs.network.listener import GREETING_TIMEOUT, Listener
@@ -39,6 +38,7 @@ from scoutfs.server.locks.lock_and_omap import LockAndOmapService
 from scoutfs.server.membership import MembersHandler
 from scoutfs.server.requests import MERGE_WAIT_DEFAULT_MS, VolumeRequests
 from scoutfs.server.space.service import SpaceService
+from scoutfs.server.trees.committed_roots import CommittedRoots
 from scoutfs.server.trees.log_commits import AwaitedCommits
 from scoutfs.server.trees.mounted_clients import RecordedNode, forget, set_member
 
@@ -60,7 +60,6 @@ class Service:
     membership: handles changes to the quorum members
     data_size: returns the current size of the data device in bytes
     statfs: counts the free space
-    roots: reads the roots of the committed trees
     running_members, surroundings: see `ClientRecovery`
     changed: called whenever `clients` or the result of `connected` changes
     merge_wait_ms, own_rid: see `VolumeRequests`
@@ -77,7 +76,6 @@ class Service:
         membership: MembersHandler,
         data_size: Callable[[], int],
         statfs: Callable[[], Awaitable[Statfs]],
-        roots: Callable[[], Awaitable[Roots]],
         running_members: Callable[[], Awaitable[Mapping[int, int] | None]],
         surroundings: Surroundings,
         log: Log,
@@ -97,7 +95,8 @@ class Service:
         self._on_fenced = surroundings.on_fenced
         self._may_fence = surroundings.may_fence
         self._test_storage = surroundings.test_storage
-        self._locks = LockAndOmapService(volume.seqs, clients.recorded, self._session)
+        self._roots = CommittedRoots(volume)
+        self._locks = LockAndOmapService(volume.seqs, clients.recorded, self._session, self._roots.encoded)
         self._requests = VolumeRequests(
             volume, self._ask_to_commit, data_size, merge_wait_ms, own_rid, self._shares_commits
         )
@@ -116,7 +115,7 @@ class Service:
             load=self._load,
             commit_logs=self._log_commits.commit_logs,
             statfs=statfs,
-            roots=roots,
+            roots=self._roots.encoded,
             farewell=self._farewell,
             prove_dead=self._prove_dead,
             health=self._health,

@@ -299,7 +299,7 @@ def test_greetings_have_a_fixed_length_and_ignore_unknown_flags() -> None:
     greeting = Greeting(FSID, 2, 5, RID, GreetingFlag.FAREWELL | GreetingFlag.QUORUM)
     stored = greeting.build()
     assert Greeting.parse(stored) == greeting
-    assert Greeting.parse(stored[:32] + b"\xff" * 4 + b"\xef\x0e" + bytes(2)) == greeting
+    assert Greeting.parse(stored[:32] + b"\xff" * 4 + b"\xef\x08" + bytes(2)) == greeting
     for length in (0, 39, 41, 48):
         with pytest.raises(FormatError):
             Greeting.parse(stored.ljust(length, b"\0")[:length])

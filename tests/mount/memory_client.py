@@ -10,6 +10,7 @@ import trio
 
 from scoutfs.client.volume.ino_pools import InoPools
 from scoutfs.client.volume.space_requests import SpaceRequests
+from scoutfs.client.volume.walks import Walks
 from scoutfs.client.volume.windows import Windows
 from scoutfs.files.batch import run_operation
 from scoutfs.files.data.extent_map import Piece, spans_of
@@ -49,6 +50,7 @@ class MemoryClient:
         self.upkeep = SimpleNamespace(run=lambda batch, operation, *arguments: operation(batch, *arguments))
         self.transactions = SimpleNamespace(windows=Windows())
         self.space = SpaceRequests(SimpleNamespace(), SimpleNamespace(), lambda blocks: None)
+        self.walks = Walks(lambda group: True)
         self.waiting_for = ""
         self.commits = 0
         self.kept: set[int] = set()

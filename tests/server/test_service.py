@@ -112,7 +112,6 @@ async def test_roots(autojump_clock: MockClock) -> None:
         # the response of the original to a wrong length (spec 03 §4)
         response = await peer.call(Command.GET_ROOTS, b"x")
         assert (response.error, response.payload) == (NetError.NONE, bytes(72))
-        assert world.roots_reads == 1
 
 
 async def test_one_read_answers_all_requests_before_it(autojump_clock: MockClock) -> None:

@@ -101,7 +101,6 @@ class World:
         self.failure: ScoutfsError | None = None
         self.statfs_reads = 0
         self.statfs_time = 0.01
-        self.roots_reads = 0
         self.statfs_error: ScoutfsError | None = None
         self.ports = 50000
         self.running: dict[int, int] | None = dict(expected)
@@ -124,7 +123,6 @@ class World:
             membership=Mock(MembersHandler),
             data_size=lambda: self.device_volume.data.size,
             statfs=self.statfs,
-            roots=self.roots,
             running_members=self.read_running,
             surroundings=Surroundings(
                 self.test_storage,
@@ -170,11 +168,6 @@ class World:
         if self.statfs_error is not None:
             raise self.statfs_error
         return FREE
-
-    async def roots(self) -> Roots:
-        self.roots_reads += 1
-        await trio.sleep(0.01)
-        return ROOTS
 
     def dialled(self) -> Connected:
         """Return the client's end of a new connection."""

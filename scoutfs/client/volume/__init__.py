@@ -8,6 +8,7 @@ The modules:
     lock_client, locking        the state machine for cluster locks, and its I/O shell
     held_locks                  handles for held and revoked locks
     tenures                     how long the node keeps a lock that others want
+    walks                       the locks that a program needs next while it goes through a directory
     roots                       newer B-tree roots after a grant
     ancestry                    the parents of directories, for a rename
     relay                       requests that the server passes to all other nodes

@@ -229,8 +229,9 @@ class LockClient:
         return actions + self._serve(lock)
 
     def ask_ahead(self, request: LockRequest) -> list[Action]:
-        """Request a lock for no task, unless the node already holds or awaits it."""
-        if request.start in self._locks:
+        """Request a lock for no task, unless the node already holds it in that mode, awaits it or is losing it."""
+        lock = self._locks.get(request.start)
+        if lock is not None and (serves(lock.mode, request.mode) or not lock.is_idle):
             return []
         holder = Holder()
         return self.take(holder, request) + self.release(holder)

@@ -13,12 +13,15 @@ from scoutfs.client.volume import lock_client
 from scoutfs.client.volume.held_locks import KernelSide, NoKernel
 from scoutfs.client.volume.lock_client import Downgrade, Holder, LockClient
 from scoutfs.client.volume.tenures import Tenures
+from scoutfs.client.volume.walks import Walks
 from scoutfs.errors import ScoutfsError
+from scoutfs.files.items import key_fields
 from scoutfs.files.store import RENAME_LOCK, LockRequest, inode_request
 from scoutfs.format.keys import Key, Zone
 from scoutfs.format.net import Command
 from scoutfs.format.payloads import LockMode
 from scoutfs.locks.messages import LockMessage, may_read, may_write
+from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.log import Log
 from scoutfs.network.session import PeerRequest
 
@@ -55,6 +58,7 @@ class Locking:
         self._waits: dict[Holder, trio.Event] = {}
         """Wake-up event for each task that is waiting for a lock, longest-waiting task first."""
         self._tenures = Tenures()
+        self.walks = Walks(lambda group: self.locks.is_free(inode_request(group, LockMode.READ)))
         self._asked: dict[bytes, float] = {}
         """Monotonic time at which each pending lock request was sent, by lock name."""
         self._revoked: deque[tuple[float, bytes]] = deque(maxlen=REVOCATIONS_MAX)
@@ -95,6 +99,8 @@ class Locking:
         if holder.waiting is None:
             return
         self._count("lock_wait")
+        if request.start[0] == Zone.FS:
+            self.lock_ahead(*self.walks.waits_for(key_fields(request.start)[1] // LOCK_GROUP, request.mode))
         granted = trio.Event()
         self._waits[holder] = granted
         try:
@@ -106,7 +112,7 @@ class Locking:
     def lock_ahead(self, groups: Iterable[int], mode: LockMode = LockMode.WRITE) -> None:
         """Request the locks of inode groups that will be needed soon, without waiting for them.
 
-        Together they cost one round trip and one fetch of the roots.
+        Together they cost one round trip.
         """
         for group in groups:
             self._act(self.locks.ask_ahead(inode_request(group, mode)))

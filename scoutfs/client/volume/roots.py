@@ -1,17 +1,30 @@
 """Refreshing of the B-tree roots after lock grants (spec 04 §7.6, 05 §4.2)."""
 
 from collections.abc import Awaitable, Callable, Sequence
+from typing import NamedTuple
 
 from scoutfs.client.volume.item_cache import ItemCache, RootsNeeded
 from scoutfs.client.volume.lock_client import LockClient
 from scoutfs.client.volume.mutex import MetadataMutex
 from scoutfs.errors import ScoutfsError
 from scoutfs.metadata.blocks import DamagedBlock, StaleBlockError
-from scoutfs.metadata.snapshot import Roots
+from scoutfs.metadata.snapshot import Roots, parse_roots
+
+
+class _Moment(NamedTuple):
+    """What roots are known to include, because the server has read them afterwards.
+
+    number: position among all roots that this node has requested or been given
+    gen, barrier: see `ItemCache.install`
+    """
+
+    number: int
+    gen: int
+    barrier: int
 
 
 class RootsRefresher:
-    """Helper that fetches new roots after a lock is granted, and installs them in the item cache.
+    """Helper that installs new roots in the item cache after a lock is granted.
 
     fetch: requests the current roots from the server
     """
@@ -25,10 +38,16 @@ class RootsRefresher:
         self._fetch = fetch
         self._stale: Roots | None = None
         """Roots that were in use when the most recent stale block was found."""
-        self._asked = 0
-        """Number of fetches started so far."""
+        self._moments = 0
+        """Number of the latest `_Moment`."""
         self._installed = 0
-        """Sequence number of the fetch that returned the installed roots."""
+        """Number of the moment of the installed roots."""
+        self._given: tuple[bytes, _Moment] | None = None
+        """Encoded roots from the latest grant, until a reader needs them."""
+
+    def given(self, payload: bytes) -> None:
+        """Keep the roots that came with the grant that `LockClient` has just processed (spec 07 §3.16)."""
+        self._given = payload, self._now()
 
     def check(self, starts: Sequence[bytes]) -> None:
         """Raise RootsNeeded unless the installed roots were fetched after all the locks in `starts` were granted."""
@@ -37,16 +56,17 @@ class RootsRefresher:
             raise RootsNeeded
 
     async def renew(self, error: ScoutfsError) -> None:
-        """Fetch and install new roots after a RootsNeeded or StaleBlockError.
+        """Install newer roots after a RootsNeeded or StaleBlockError.  The caller then tries again.
 
         Raises DamagedBlock if even the server's latest roots lead to a stale block, and passes on errors from `fetch`.
         """
         failed = self._cache.roots if isinstance(error, StaleBlockError) else None
-        gen = self._locks.last_gen
-        barrier = self._cache.barrier
-        self._asked += 1
-        asked = self._asked
-        roots = await self._fetch()
+        given, self._given = self._given, None
+        if given is not None and failed is None:
+            roots, moment = parse_roots(given[0]), given[1]
+        else:
+            moment = self._now()
+            roots = await self._fetch()
         if failed is not None and failed == self._stale == roots:
             raise DamagedBlock(str(error)) from error
         if failed is not None:
@@ -56,6 +76,10 @@ class RootsRefresher:
                 self._cache.outdated()
             # A later fetch may have finished first, and the cache may have dropped committed items because those roots
             # include them.  Installing our older roots would make those items disappear.
-            if asked > self._installed:
-                self._installed = asked
-                self._cache.install(roots, gen, barrier)
+            if moment.number > self._installed:
+                self._installed = moment.number
+                self._cache.install(roots, moment.gen, moment.barrier)
+
+    def _now(self) -> _Moment:
+        self._moments += 1
+        return _Moment(self._moments, self._locks.last_gen, self._cache.barrier)

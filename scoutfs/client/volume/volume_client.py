@@ -69,12 +69,12 @@ from scoutfs.format.payloads import NetCount, NetInodeAlloc, OpenInoMapArgs, par
 from scoutfs.format.uses import FileUse
 from scoutfs.host.event_loop import next_turn
 from scoutfs.host.workers import run_in_thread
-from scoutfs.locks.messages import LockMessage, build_recovered, may_read
+from scoutfs.locks.messages import LOCK_SIZE, LockMessage, build_recovered, may_read
 from scoutfs.log import DamageLog, Log, RepeatFilter
 from scoutfs.metadata.blocks import BlockReader, StaleBlockError
 from scoutfs.metadata.fetches import FETCHES_MAX, BlockFetcher
 from scoutfs.metadata.forest import super_roots
-from scoutfs.metadata.snapshot import Snapshot
+from scoutfs.metadata.snapshot import ROOTS_SIZE, Snapshot
 from scoutfs.metadata.writer import BlockWriter
 from scoutfs.network.session import PeerRequest, Response, SessionError
 from scoutfs.storage.device import DeviceTooSmall
@@ -153,6 +153,7 @@ class VolumeClient:
         self.take = self._locking.take
         self.release = self._locking.release
         self.lock_ahead = self._locking.lock_ahead
+        self.walks = self._locking.walks
         self.open_inodes = OpenInodes()
         self.notices = Notices(client, self._locking, self.open_inodes)
         self.dropped_inodes = self.open_inodes.dropped
@@ -730,7 +731,12 @@ class VolumeClient:
         """Process the server's response to a lock request.  Raises FormatError if it is invalid."""
         if response.error:
             raise SessionError(f"LOCK was answered with {response.error.name}")
-        self._locking.granted(LockMessage.parse(response.payload))
+        lock, roots = LockMessage.parse(response.payload[:LOCK_SIZE]), response.payload[LOCK_SIZE:]
+        if roots and len(roots) != ROOTS_SIZE:
+            raise SessionError(f"a grant with {len(response.payload)} bytes of payload")
+        self._locking.granted(lock)
+        if roots:
+            self._roots.given(roots)
 
 
 def new_seq() -> int:

@@ -14,7 +14,7 @@ from scoutfs.file_locks.stream import Stream
 from scoutfs.format.file_locks import MESSAGES_MAX, FileLockMessage, build_messages, parse_messages
 from scoutfs.format.keys import Key
 from scoutfs.format.net import Command, GreetingFlag
-from scoutfs.locks.messages import LockMessage, parse_recovered
+from scoutfs.locks.messages import LockMessage, may_read, parse_recovered
 from scoutfs.metadata.shared_trees.volume import SequenceNumbers
 from scoutfs.network.session import PeerRequest, Response, ServerSession, SessionError
 from scoutfs.server.locks import lock_server
@@ -35,16 +35,23 @@ class LockAndOmapService:
     recovering: nodes that may hold locks from the previous server and have not sent a greeting yet.  This is a live
         collection, checked again for every open-inode query.
     session: returns a node's session, or None if it no longer has one
+    roots: returns the committed roots, as in the response to GET_ROOTS
     """
 
     def __init__(
-        self, seqs: SequenceNumbers, recovering: Collection[int], session: Callable[[int], ServerSession | None]
+        self,
+        seqs: SequenceNumbers,
+        recovering: Collection[int],
+        session: Callable[[int], ServerSession | None],
+        roots: Callable[[], bytes],
     ) -> None:
         self.locks = LockServer(seqs.next, seqs.raise_to, recovering)
         self.file_locks = ServerLocks(recovering)
         self._resume_due = trio.Event()
         self._streams: dict[int, Stream] = {}
         self._answered_in_responses: set[int] = set()  # the nodes with the extension LOCK_ANSWERS
+        self._given_roots: set[int] = set()  # the nodes with the extension GRANT_ROOTS
+        self._roots = roots
         self._recovering = recovering
         self._lost: set[int] = set()  # those of `recovering` that will send no greeting
         self._maps = {command: OpenInoMaps(command) for command in omap.NEEDED_FLAGS}
@@ -70,6 +77,8 @@ class LockAndOmapService:
             self._streams[rid] = Stream(partial(session.request, Command.FILE_LOCKS))
             if GreetingFlag.LOCK_ANSWERS in shared:
                 self._answered_in_responses.add(rid)
+        if GreetingFlag.GRANT_ROOTS in shared:
+            self._given_roots.add(rid)
         self.file_locks.greeted(rid, address)
         self._send_file_locks()
         self._send_locks(self.locks.greeted(rid))
@@ -154,6 +163,7 @@ class LockAndOmapService:
         self._send_locks(self.locks.leave(rid, kept))
         self._streams.pop(rid, None)
         self._answered_in_responses.discard(rid)
+        self._given_roots.discard(rid)
         self.file_locks.leave(rid)
         self._send_file_locks()
         for command, maps in self._maps.items():
@@ -199,7 +209,8 @@ class LockAndOmapService:
     def _send_locks(self, sends: Iterable[lock_server.Send]) -> None:
         for send in sends:
             if isinstance(send, lock_server.Grant):
-                self._answer(send.rid, Command.LOCK, send.id, send.lock.build())
+                has_roots = send.rid in self._given_roots and may_read(send.lock.new_mode)
+                self._answer(send.rid, Command.LOCK, send.id, send.lock.build() + (self._roots() if has_roots else b""))
             elif isinstance(send, lock_server.Invalidate):
                 self._revoke(send.rid, send.lock)
             else:

@@ -8,6 +8,7 @@ The modules:
     volume_options              changes of the volume's options and size
 
     get_log_trees               opening a node's next transaction
+    committed_roots             the roots that nodes read from
     idle_nodes                  when a node without changes must commit
     log_commits                 commits that a query needs, in order to see what was synced
     log_merge, merge_splicing   log merges, and their final step
