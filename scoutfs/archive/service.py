@@ -43,8 +43,8 @@ from scoutfs.host import linux, mount_table
 
 TICK = 1.0
 """Polling interval in seconds."""
-RETRY_MAX = 30.0
-"""Maximum backoff in seconds after a job fails."""
+RETRY_MIN, RETRY_MAX = 1.0, 30.0
+"""Bounds in seconds on the backoff after a job fails.  That of a job with a longer interval grows up to that."""
 ABORT_INTERVAL = 10.0
 """Seconds between searches for abandoned uploads.  Unless there is one, a search makes no request to the target."""
 REVIEW_INTERVAL = 3600.0
@@ -88,7 +88,7 @@ def _serve_mount(directory: str) -> NoReturn:
     volume = _open_when_needed(directory)
     probe = TargetProbe(volume)
     meter = RecallMeter(volume)
-    waiters = WaiterService(volume, meter)
+    waiters = WaiterService(volume, meter, probe.doubt)
     releaser = QueueReleaser(volume, partial(_start_batch, volume), waiters.writers, probe.doubt)
     if volume.has_cluster_locks:
         _start(volume, _Background(volume, probe, meter, releaser).run)
@@ -96,7 +96,7 @@ def _serve_mount(directory: str) -> NoReturn:
     _start(volume, partial(_publish, volume, waiters, probe))
     while volume.stored_policy is None:
         time.sleep(TICK)
-    _start(volume, probe.run)
+    _start(volume, partial(probe.run, partial(_recover, volume, waiters, releaser)))
     _start(volume, partial(_publish_recalls, meter))
     for work in [releaser.keep_in_touch, releaser.run, *[waiters.recall_files] * RECALLS_MAX]:
         _start(volume, work)
@@ -121,6 +121,12 @@ def _open_when_needed(directory: str) -> ArchivedVolume:
                 reported = str(error)
                 _log.warning("%s", error)
         time.sleep(TICK)
+
+
+def _recover(volume: ArchivedVolume, waiters: WaiterService, releaser: QueueReleaser) -> None:
+    releaser.recover()
+    volume.target.recover()
+    waiters.recover()
 
 
 def _refresh(volume: ArchivedVolume) -> NoReturn:
@@ -245,20 +251,20 @@ class _Background:
                 if not pause:
                     _log.error("%s: %s is failing: %s", volume.name, name, error)
                 self._errors[name] = str(error)[:400]
-                pause = min(2 * pause if pause else TICK, RETRY_MAX)
-            earliest = time.monotonic() + pause
+                pause = min(2 * pause or RETRY_MIN, max(RETRY_MAX, interval()))
+            ended = time.monotonic()
             time.sleep(TICK)
-            while time.monotonic() < max(earliest, begun + interval()):
+            while time.monotonic() < (ended + pause if pause else begun + interval()):
                 if pause and self._setup() != setup:
                     break
                 time.sleep(TICK)
 
     def _setup(self) -> object:
-        """Return the policy and the volume's name in the catalog, which `archive set` and `archive adopt` modify.
+        """Return a value whose change makes failed jobs try again at once.
 
-        Failed jobs are retried immediately when this value changes.
+        It changes with `archive set` and `archive adopt`, and when the target comes back.
         """
-        return self._volume.stored_policy, self._volume.note("head").get("volume")
+        return self._volume.stored_policy, self._volume.note("head").get("volume"), self._probe.recoveries
 
     def _scan(self) -> None:
         self._scanner = self._scanner or Scanner(self._volume)

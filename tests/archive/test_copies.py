@@ -3,13 +3,16 @@
 import pytest
 
 from scoutfs.api import ScoutfsError
+from scoutfs.archive import administration
 from scoutfs.archive.files import marks
 from scoutfs.archive.files.contents import BadCopy, FileChanged, PackReader
 from scoutfs.archive.files.decisions import IdleFileTracker
+from scoutfs.archive.files.lock_files import RECORDS
 from scoutfs.archive.files.marks import WorkQueue
 from scoutfs.archive.files.scanner import SAVE_INTERVAL
 from scoutfs.archive.jobs import copier, recall, releaser, space
 from scoutfs.archive.targets.targets import TargetError, UnreadableObject
+from tests.archive.memory_volume import MemoryVolume
 from tests.archive.model import COPY_AFTER, DAY, ArchiveModel
 
 
@@ -138,3 +141,30 @@ def test_a_file_with_unchanged_data_is_at_rest_even_if_its_times_keep_changing(m
         model.volume.commit()
         passes.append([inode.ino for inode in space.resting(model.volume, WorkQueue.NEW, watch)])
     assert passes == [[], [ino]]
+
+
+def test_only_the_write_to_the_catalog_uses_the_target_under_the_lock_of_the_records(model: ArchiveModel):
+    def note(step: str) -> None:
+        if RECORDS in model.volume._held and step.split()[0] in ("get", "put", "list"):
+            requests.append(step.split()[0])
+
+    ino, requests = model.write("a"), list[str]()
+    with model.host.stepping(note):
+        list(copier.copy(model.volume, [ino]))
+        assert requests == ["get", "list", "put", "get"], "the marker, the end of the chain, and the new object twice"
+        requests.clear()
+        assert list(releaser.release(model.volume, [ino])) == [(ino, None)]
+    assert requests == []
+
+
+@pytest.mark.parametrize("step", ["list", "get packs/"])
+def test_nothing_is_released_once_another_volume_has_adopted_the_archive(model: ArchiveModel, step: str):
+    def adopt() -> None:
+        with model.host.stepping(None):
+            model.restore_to(other := MemoryVolume(model.host), {})
+            administration.adopt(other)
+
+    ino = model.add_copied("a")
+    with model.host.once(step, adopt), pytest.raises(TargetError, match="has written to"):
+        list(releaser.release(model.volume, [ino]))
+    assert model.state(ino) == "copied"

@@ -2,6 +2,7 @@
 
 import json
 import random
+import threading
 import time
 from collections.abc import Callable, Iterator
 from email.utils import formatdate
@@ -22,6 +23,7 @@ from tests.archive.memory_host import MemoryHost
 from tests.archive.model import COPY_AFTER, ArchiveModel, release_files
 from tests.archive.scripted_bucket import Refusal, Request, ScriptedBucket
 from tests.mounted.archive.servers import KEY, credentials
+from tests.mounted.cluster import wait_until
 
 pytestmark = pytest.mark.long
 
@@ -84,6 +86,20 @@ def test_parts_have_equal_sizes_whatever_the_chunks(bucket: ScriptedBucket, targ
 def test_the_largest_object_is_within_the_limits_on_parts():
     assert s3.PART_SIZE >= 5 << 20
     assert packs.OBJECT_SIZE <= 10_000 * s3.PART_SIZE
+
+
+def test_an_upload_goes_on_at_once_when_the_target_is_back(
+    bucket: ScriptedBucket, target: S3Target, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(retries, "PAUSE_MIN", 3600)
+    bucket.rule = refusing("put", ERROR)
+    upload = threading.Thread(target=target.put, args=("name", [b"data"], 3600), daemon=True)
+    upload.start()
+    wait_until(lambda: target.stall, "the first failure")
+    bucket.rule = lambda request: None
+    target.recover()
+    upload.join(60)
+    assert bucket.objects == {"name": b"data"}
 
 
 @pytest.mark.parametrize(

@@ -86,12 +86,8 @@ def owned_head(volume: ArchivedVolume) -> CatalogHead:
     The caller holds `RECORDS`.  Raises TargetError: EROFS if the volume does not own the archive or the chain ends
     elsewhere than expected, and EAGAIN if the volume was repaired and has not been reconciled yet.
     """
-    if is_repaired(volume):
-        raise TargetError(NOT_RECONCILED, errno.EAGAIN)
-    head = CatalogHead(**volume.note("head"))
+    head = _noted_head(volume)
     target = volume.target
-    if not head.volume:
-        raise TargetError(READS_ONLY, errno.EROFS)
     if not volume.policy.fsid:
         volume.set_policy(volume.policy)  # adds the fsid, which makes version 0.2.0 refuse this archive
     last = max(objects(target, head.number), default=0)
@@ -104,6 +100,16 @@ def owned_head(volume: ArchivedVolume) -> CatalogHead:
         text = f"{target.url} has lost {rows.object_name(head.number)}, and perhaps more"
         remedy = "copy it back from a mirror; only if none has it, run scoutfs archive adopt DIR"
         raise TargetError(f"{text}: {remedy}, then scoutfs archive collect DIR", errno.EROFS)
+    return head
+
+
+def _noted_head(volume: ArchivedVolume) -> CatalogHead:
+    """Do the part of `owned_head` that needs no request to the target."""
+    if is_repaired(volume):
+        raise TargetError(NOT_RECONCILED, errno.EAGAIN)
+    head = CatalogHead(**volume.note("head"))
+    if not head.volume:
+        raise TargetError(READS_ONLY, errno.EROFS)
     return head
 
 
@@ -128,38 +134,53 @@ def is_repaired(volume: ArchivedVolume) -> bool:
     return root is not None and marks.REPAIRED in root.xattrs
 
 
-def tenure(volume: ArchivedVolume) -> Tenure:
-    """Return the archive's current identity and owner.  The caller holds `RECORDS`.
+def proven_tenure(volume: ArchivedVolume, age: float = 0.0) -> tuple[Tenure, Target]:
+    """Return the archive's identity and owner with its target, which has shown that the volume owns it.
 
-    Call this before working without the lock, and pass the result to `check_tenure` afterwards.
-
+    Call this without `RECORDS`, and pass the result to `check_tenure` under that lock.
     Raises TargetError unless the volume owns the archive and has a complete catalog.
+
+    age: seconds for which an earlier proof is enough
     """
-    head = owned_head(volume)
-    if not head.base:
-        raise TargetError(NOT_COMPLETE, errno.EAGAIN)
-    policy = volume.policy
-    found = policy.archive, policy.target, policy.endpoint_url, head.volume
-    volume.last_tenure = volume.clock.uptime(), found
-    return found
-
-
-def recent_tenure(volume: ArchivedVolume, age: float) -> tuple[Tenure, Target]:
-    """Take `RECORDS`, and return the result of `tenure` with its target, unless one is less than `age` seconds old."""
-    target, policy = volume.target, volume.policy
     if volume.last_tenure:
-        checked_at, found = volume.last_tenure
-        is_same = found[:3] == (policy.archive, policy.target, policy.endpoint_url)
-        if is_same and volume.clock.uptime() - checked_at < age:
+        proven_at, found, target = volume.last_tenure
+        if volume.clock.uptime() - proven_at < age and target is volume.target:
             return found, target
-    with volume.locked(RECORDS):
-        return tenure(volume), volume.target
+    proof = _prove_without_lock(volume)
+    if proof is None:
+        with volume.locked(RECORDS):
+            proof = _tenure(volume, owned_head(volume)), volume.target
+    volume.last_tenure = volume.clock.uptime(), *proof
+    return proof
+
+
+def _prove_without_lock(volume: ArchivedVolume) -> tuple[Tenure, Target] | None:
+    """Return the result of `proven_tenure` if the chain ends in an object that the volume has confirmed as its own."""
+    volume.refresh()
+    policy, target = volume.policy, volume.target
+    before = CatalogHead(**volume.note("head"))
+    if is_repaired(volume) or not (before.volume and before.base and policy.fsid):
+        return None
+    last = max(objects(target, before.number), default=0)
+    after = CatalogHead(**volume.note("head"))  # other jobs may have appended meanwhile
+    is_same = after.volume == before.volume and volume.policy == policy
+    return (_tenure(volume, after), target) if is_same and before.number <= last <= after.number else None
 
 
 def check_tenure(volume: ArchivedVolume, before: Tenure) -> None:
-    """Raise TargetError if the archive was moved, replaced or adopted since `tenure` returned `before`."""
-    if tenure(volume) != before:
+    """Raise TargetError if the volume has moved, replaced or adopted its archive since `proven_tenure` gave `before`.
+
+    The caller holds `RECORDS`.  This makes no request to the target.
+    """
+    if _tenure(volume, _noted_head(volume)) != before:
         raise TargetError("the archive has been moved or adopted meanwhile: try again", errno.EAGAIN)
+
+
+def _tenure(volume: ArchivedVolume, head: CatalogHead) -> Tenure:
+    if not head.base:
+        raise TargetError(NOT_COMPLETE, errno.EAGAIN)
+    policy = volume.policy
+    return policy.archive, policy.target, policy.endpoint_url, head.volume
 
 
 def append(volume: ArchivedVolume, new: Iterable[CatalogRow], full_after: CatalogHead | None = None) -> None:

@@ -60,8 +60,8 @@ class ArchivedVolume(MountedVolume):
     on_wait: called before blocking on a lock
     """
 
-    last_tenure: tuple[float, tuple[str, str, str, str]] | None = None
-    """Uptime and result of the latest call of `catalog.tenure`."""
+    last_tenure: tuple[float, tuple[str, ...], Target] | None = None
+    """Uptime and result of the latest proof by `catalog.proven_tenure`."""
 
     def __init__(self, root: str, name: str = "", on_wait: Callable[[], None] = lambda: None) -> None:
         self.root = Path(root)

@@ -68,13 +68,13 @@ def copy(
     """Copy the files that need a copy, and yield a list of outcomes after each pack.  Raises TargetError.
 
     claim: called just before each file is read; returns False to leave it out
-    tenure_age: see `catalog.recent_tenure`
+    tenure_age: see `catalog.proven_tenure`
     pace: by default the volume's throttle
     """
     take = pace or volume.throttle.take
 
     def write_pack(inos: list[int]) -> list[Outcome]:
-        tenure, target = catalog.recent_tenure(volume, tenure_age)
+        tenure, target = catalog.proven_tenure(volume, tenure_age)
         with SpooledTemporaryFile(PIECE_SIZE) as lists:
             pack = _Pack(volume, lists, progress, purpose, take)
             with volume.uploading(pack.name), suppress(_Abandoned), closing(pack.stream(inos, claim)) as stream:

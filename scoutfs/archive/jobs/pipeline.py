@@ -51,7 +51,7 @@ def copy_and_release(
     """Release files, first making a new copy of any file whose copy is missing, bad or currently unreadable.
 
     uncopied: files that are known to lack a copy, which saves an attempt
-    tenure_age: see `catalog.recent_tenure`
+    tenure_age: see `catalog.proven_tenure`
     pace: by default the volume's throttle
     """
     release = partial(releaser.release, volume, progress=progress, spared=spared, tenure_age=tenure_age, pace=pace)
@@ -126,7 +126,7 @@ class ReleasePipeline:
         return self._measured_rate() if is_working and self._error is None else 0
 
     def forget_rate(self) -> None:
-        """Measure anew, because the bandwidth has changed.  The rate of a pause would hold writers back after it."""
+        """Measure anew.  The rate of a pause or an outage would hold writers back after it."""
         with self.changed:
             self._history = deque([(0.0, 0)])
             if self._has_full_batch():
@@ -148,11 +148,16 @@ class ReleasePipeline:
         with self.changed:
             return sum(max(it.size - it.freed, 0) for it in self._batches if not (is_soon and it.is_large))
 
+    @property
+    def slots(self) -> int:
+        """Number of further batches that can be in flight."""
+        return BATCHES_MAX - len(self._batches)
+
     def has_slot(self, *, is_large: bool) -> bool:
         """Return True if a batch can start.  Large ones leave a slot free, so that no waiter depends on them."""
         with self.changed:
             large = sum(it.is_large for it in self._batches)
-            return len(self._batches) < BATCHES_MAX and not (is_large and large >= BATCHES_MAX - 1)
+            return self.slots > 0 and not (is_large and large >= BATCHES_MAX - 1)
 
     def is_in_flight(self, ino: int) -> bool:
         """Return True if a batch has the file."""

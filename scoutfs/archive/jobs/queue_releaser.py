@@ -86,7 +86,7 @@ class QueueReleaser:
         self._volume = volume
         self._local_writers = local_writers
         self._doubt = doubt
-        self._releases = ReleaseChooser(volume, self.pipeline, lambda: bool(self._blocked))
+        self._releases = ReleaseChooser(volume, self.pipeline, lambda: bool(self._blocked), self._is_slowing)
         self._holds = Holds()
         self._token = secrets.randbits(63) + 1
         self._talking = threading.Lock()
@@ -102,6 +102,9 @@ class QueueReleaser:
         self._is_in_vain = False
         """True if the volume is above the watermark, and no file can be released."""
         self._is_stopped = False
+        self._paused_at = float("-inf")
+        self._slowed_at = float("-inf")
+        """When a writer was last seen waiting for its turn."""
         self._bandwidth: int | None = None
         self._throttled_at = float("-inf")
         """When a program was last waiting for space while the throttle held up a batch."""
@@ -119,6 +122,11 @@ class QueueReleaser:
     def stop(self) -> None:
         """Make both threads return soon.  Batches in flight go on."""
         self._is_stopped = True
+
+    def recover(self) -> None:
+        """End the backoff, because the target is back."""
+        self._paused_at = float("-inf")
+        self.pipeline.forget_rate()
 
     def keep_in_touch(self) -> None:
         """Tell the server the rate and the holds, and wake `run` when programs are waiting.  Raises ScoutfsError."""
@@ -142,7 +150,7 @@ class QueueReleaser:
         """Release files whenever there is a reason to.  Raises ScoutfsError if the node was fenced."""
         volume = self._volume
         pause = 0.0  # the backoff after an error, or after a vain attempt at the watermarks
-        paused_at = forgiven_at = time.monotonic()
+        forgiven_at = time.monotonic()
         while not self._is_stopped:
             with self.pipeline.changed:
                 self.pipeline.changed.wait(INTERVAL)
@@ -152,7 +160,7 @@ class QueueReleaser:
                 forgiven_at = now
             has_waiters = self._blocked or self._holds.held
             limit = PAUSE_MAX if not has_waiters else BLOCKED_PAUSE_MAX if self._error else 0.0
-            if now - paused_at < min(pause, limit):
+            if now - self._paused_at < min(pause, limit):
                 continue
             has_failed = False
             try:
@@ -166,9 +174,9 @@ class QueueReleaser:
                 volume.refresh()  # fails after a fence
                 self._failed(error)
                 has_failed = True
-            paused_at = time.monotonic()
+            self._paused_at = time.monotonic()
             if has_failed or self._is_in_vain:
-                pause = min(max(2 * pause, INTERVAL, VAIN_SHARE * (paused_at - now)), PAUSE_MAX)
+                pause = min(max(2 * pause, INTERVAL, VAIN_SHARE * (self._paused_at - now)), PAUSE_MAX)
             elif not self._error:
                 pause = 0.0
 
@@ -176,6 +184,9 @@ class QueueReleaser:
     def _blocked(self) -> tuple[SpaceRequest, ...]:
         report = self._report
         return report.blocked if report.is_releaser else ()
+
+    def _is_slowing(self) -> bool:
+        return time.monotonic() - self._slowed_at < 2 * INTERVAL
 
     def _watch_throttle(self) -> None:
         volume = self._volume
@@ -300,6 +311,8 @@ class QueueReleaser:
             self._has_queue = report is not None
             self._report = report or self._local_report()
             self.pipeline.has_waiting_recall = any(it.is_recall for it in self._blocked)
+            if self._report.longest_ms and not (self.pipeline.has_waiting_recall or self._holds.held):
+                self._slowed_at = time.monotonic()
 
     def _local_report(self) -> SpaceReport:
         """Return a report on this mount alone, for a node or a leader of version 0.4.0.  Its writers poll."""

@@ -1,7 +1,8 @@
 """Release of files, and verification of their copies.
 
 Comparing a file with its copy can take hours, so it is done without a lock.  The release itself holds `RECORDS`, and
-checks that the file still has the data version and the record that were compared.
+checks that the file still has the data version and the record that were compared.  It makes no request to the target
+under that lock.
 """
 
 import errno
@@ -57,13 +58,13 @@ def release(
     """Release the files that match their copies.  A file with a bad copy is queued for copying.  Raises TargetError.
 
     spared: called between the comparison and the release
-    tenure_age: see `catalog.recent_tenure`
+    tenure_age: see `catalog.proven_tenure`
     gives_back: release a file that is partly offline even if it is pinned or skipped
     pace: by default the volume's throttle
     """
     reader = PackReader(volume, pace=pace or volume.throttle.take)
     for batch in catalog.batches(inos, SORTED_MAX):
-        tenure, _ = catalog.recent_tenure(volume, tenure_age)
+        tenure, _ = catalog.proven_tenure(volume, tenure_age)
         rest = in_pack_order(volume, batch)[::-1]
         while rest:
             outcomes: dict[int, ScoutfsError | None] = {}
@@ -74,6 +75,7 @@ def release(
                 ino = rest.pop()
                 _, error = outcome_of(ino, partial(_check, volume, marker, reader, ino, compared, gives_back))
                 outcomes[ino] = error
+            catalog.proven_tenure(volume)  # another volume may have adopted the archive during the comparison
             for ino in spared(list(compared)):
                 del compared[ino]
             with volume.locked(RECORDS):

@@ -5,7 +5,7 @@ import logging
 import threading
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import chain
 from typing import Any, NamedTuple, NoReturn
 
@@ -23,8 +23,8 @@ RECALLS_MAX = 6
 """Maximum number of concurrent recalls per mount."""
 USER_RECALLS_MAX = 4
 """Maximum number of concurrent recalls for one user."""
-PAUSE_MAX = 5.0
-"""Maximum backoff in seconds while the target is failing."""
+PAUSE_MIN, PAUSE_MAX = 0.5, 5.0
+"""Bounds in seconds on the backoff while the target is failing."""
 COLD_PAUSE_MAX = 60.0
 """Maximum backoff in seconds while a copy is being thawed."""
 CACHE_IDLE = 30.0
@@ -44,7 +44,7 @@ class _Delay(NamedTuple):
     """
 
     reason: str
-    pause: float = 0.25
+    pause: float = 0.0
     until: float = 0.0
     is_fault: bool = False
 
@@ -53,9 +53,12 @@ class WaiterService:
     """Service for the programs that are blocked on one mount.
 
     One thread calls `listen` in a loop, while others run `recall_files`.
+
+    doubt: called when the target has failed
     """
 
-    def __init__(self, volume: ArchivedVolume, meter: RecallMeter) -> None:
+    def __init__(self, volume: ArchivedVolume, meter: RecallMeter, doubt: Callable[[], None] = lambda: None) -> None:
+        self._doubt = doubt
         self._volume = volume
         self._meter = meter
         self._changed = threading.Condition()
@@ -93,6 +96,12 @@ class WaiterService:
                 # This frees memory, and prevents unrelated reads from adding up to ever larger read-ahead windows.
                 self._reader = PackReader(self._volume, SharedWindows())
                 self._runs.clear()
+            self._changed.notify_all()
+
+    def recover(self) -> None:
+        """End the backoffs, because the target is back."""
+        with self._changed:
+            self._delays = {ino: it for ino, it in self._delays.items() if not it.is_fault}
             self._changed.notify_all()
 
     def writers(self) -> list[int]:
@@ -194,8 +203,11 @@ class WaiterService:
 
     def _delay(self, ino: int, error: TargetError) -> None:
         is_cold = isinstance(error, ColdObject)
+        if not is_cold:
+            self._doubt()
         with self._changed:
             if not is_cold and not any(it.is_fault for it in self._delays.values()):
                 _log.warning("%s: programs are waiting: %s", self._volume.name, error)
-            pause = min(2 * self._delays.get(ino, _Delay("")).pause, COLD_PAUSE_MAX if is_cold else PAUSE_MAX)
+            doubled = 2 * self._delays.get(ino, _Delay("")).pause
+            pause = min(doubled or PAUSE_MIN, COLD_PAUSE_MAX if is_cold else PAUSE_MAX)
             self._delays[ino] = _Delay(f"the target: {error}", pause, time.monotonic() + pause, not is_cold)

@@ -64,6 +64,9 @@ class EncryptedTarget(Target):
     def stall(self) -> str:
         return self._storage.stall
 
+    def recover(self) -> None:
+        self._storage.recover()
+
     def retire(self) -> None:
         self._storage.retire()
 

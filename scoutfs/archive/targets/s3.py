@@ -42,6 +42,8 @@ PART_SIZE = 8 << 20
 """Size of each part of an upload but the last.  Cloudflare R2 demands that they are equal."""
 PARTS_AT_ONCE = 2
 THAWED_DAYS = 3
+OUTAGE_CLIENT_AGE = 10.0
+"""Seconds for which a client is kept although the server does not answer.  A new one takes much processor time."""
 
 _ABOUT_THE_OBJECT = errno.ENOENT, errno.ESRCH, errno.EEXIST, errno.EAGAIN, errno.ERANGE, errno.EALREADY
 """Errno values of responses which show that the server has accepted the credentials."""
@@ -58,8 +60,8 @@ class S3Target(Target):
         self._clients = ClientSource(endpoint)
         self._has_answered = False
         """True once the server has answered.  Until then, a wrong address is more likely than an outage."""
-        self._given_up: str | None = None
-        """Object that has last used up the patience of a request.  Each file in a pack must not wait for it again."""
+        self._given_up = set[str]()
+        """Objects that have used up the patience of a request.  Each file in a pack must not wait for it again."""
 
     def put(self, name: str, chunks: Iterable[bytes], patience: float = 0.0) -> None:
         parts = _parts(chunks)
@@ -125,6 +127,10 @@ class S3Target(Target):
         for each in [upload] if upload else self._uploads_of(name):
             with suppress(LostUpload, NoSuchObject):
                 self._call("delete", "abort_multipart_upload", name, UploadId=each)
+
+    def recover(self) -> None:
+        self._given_up.clear()
+        super().recover()
 
     def _test_own_requests(self, name: str) -> None:
         with suppress(ObjectExists):
@@ -235,19 +241,18 @@ class S3Target(Target):
 
         is_client_new = not self._clients.has_client
         try:
-            result = retries.repeated(attempt, 0.0 if name == self._given_up else retries.REQUEST_PATIENCE, may_pass)
+            result = self._repeated(attempt, 0.0 if name in self._given_up else retries.REQUEST_PATIENCE, may_pass)
         except TargetError as error:
             if may_pass(error):
-                self._given_up = name
+                self._given_up.add(name)
             is_answer = isinstance(error.__cause__, ClientError)
             if error.errno in _ABOUT_THE_OBJECT or (is_answer and may_pass(error)):
                 raise
-            self._clients.discard()
+            self._clients.discard(OUTAGE_CLIENT_AGE if isinstance(error, Outage) else 0.0)
             if is_client_new or isinstance(error, Outage):
                 raise
-            return retries.repeated(attempt, retries.REQUEST_PATIENCE, may_pass)
-        if name == self._given_up:
-            self._given_up = None
+            return self._repeated(attempt, retries.REQUEST_PATIENCE, may_pass)
+        self._given_up.discard(name)
         return result
 
     def _attempt(self, method: str, operation: str, name: str, **arguments: Any) -> Any:

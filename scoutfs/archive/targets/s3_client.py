@@ -25,6 +25,7 @@ class ClientSource:
         self._endpoint = endpoint
         self._lock = threading.Lock()
         self._client: Any = None
+        self._created_at = 0.0
         self._metadata_pause = 0.0
         self._metadata_due = 0.0
         """Monotonic time from which the instance metadata service may be asked again."""
@@ -34,6 +35,7 @@ class ClientSource:
         with self._lock:
             if self._client is None:
                 self._client = _new_client(self._new_session(), self._endpoint)
+                self._created_at = time.monotonic()
             return self._client
 
     @property
@@ -41,10 +43,11 @@ class ClientSource:
         """True if `current` would return an existing client."""
         return self._client is not None
 
-    def discard(self) -> None:
-        """Stop using the client, so that the next request reads the credentials and the settings again."""
+    def discard(self, age: float) -> None:
+        """Stop using the client if it is `age` seconds old.  The next one reads the credentials and settings again."""
         with self._lock:
-            self._client = None
+            if time.monotonic() - self._created_at >= age:
+                self._client = None
 
     def _new_session(self) -> Any:
         session = botocore.session.get_session()

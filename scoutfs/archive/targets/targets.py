@@ -110,6 +110,7 @@ class Target(ABC):
         """Request counts by method, plus the number of failures under the key `failed`."""
         self.read_ahead_slots = threading.Semaphore(READ_AHEAD_MAX)
         self._is_retired = False
+        self._recoveries = 0
         self._stalls: dict[object, str] = {}
         """Latest error of each call of `persist` that is repeating its work."""
 
@@ -161,9 +162,22 @@ class Target(ABC):
             return True
 
         try:
-            return retries.repeated(work, patience, may_pass, stop)
+            return self._repeated(work, patience, may_pass, stop)
         finally:
             self._stalls.pop(call, None)
+
+    def _repeated[Result](
+        self,
+        work: Callable[[], Result],
+        patience: float,
+        may_pass: Callable[[ScoutfsError], bool],
+        stop: threading.Event | None = None,
+    ) -> Result:
+        return retries.repeated(work, patience, may_pass, stop, lambda: self._recoveries)
+
+    def recover(self) -> None:
+        """Note that an outage has ended, so that all requests that are pausing are repeated at once."""
+        self._recoveries += 1
 
     @property
     def stall(self) -> str:

@@ -110,6 +110,39 @@ def test_readers_wait_for_the_target(site: Site, proxy: Proxy, tmp_path: Path, f
     assert (reader.wait(60), read(tmp_path / path.name)) == (0, data)
 
 
+def test_all_backoffs_end_when_the_target_is_back(cluster: Cluster, proxy: Proxy, tmp_path: Path):
+    site = Site(cluster)
+    pauses = "jobs.waiters.PAUSE_MIN jobs.waiters.PAUSE_MAX jobs.probe.PAUSE service.RETRY_MIN service.RETRY_MAX"
+    cluster.constants |= {f"scoutfs.archive.{name}": 3600 for name in pauses.split()}
+    site.archive("init", site.root, f"s3://bucket/{tmp_path.name}", "--endpoint-url", proxy.url)
+    path, data = site.file("offline", action="release")
+    with proxy.failing(drop):
+        site.serve()
+        reader = cluster.start("cp", str(path), str(tmp_path))
+        wait_until(lambda: [it for it in site.status()["waiters"] if "the network" in it["for"]], "the reason", 60)
+        site.await_problem("cataloging")
+    assert (reader.wait(60), read(tmp_path / path.name)) == (0, data)
+    wait_until(lambda: site.status()["problems"] == [], "the recovery", 60)
+
+
+def test_a_stuck_write_to_the_catalog_holds_up_no_reader(cluster: Cluster, proxy: Proxy, tmp_path: Path):
+    def hold_catalog(exchange: Exchange) -> None:
+        if exchange.method == "PUT" and "/catalog/" in exchange.path:
+            is_held.set()
+            go.wait(200)
+
+    site, is_held, go = Site(cluster), threading.Event(), threading.Event()
+    site.archive("init", site.root, f"s3://bucket/{tmp_path.name}", "--endpoint-url", proxy.url)
+    (path, data), (other, _) = site.file("offline", 3 * MIB, "release"), site.file("new")
+    with proxy.failing(hold_catalog):
+        site.serve()
+        copying = cluster.fork("scoutfs", "archive", "copy", str(other))
+        assert is_held.wait(60)
+        assert read(path) == data
+        go.set()
+    assert copying.wait(60) == 0
+
+
 def test_lost_responses_and_corrupt_bytes_are_retried(site: Site, proxy: Proxy):
     def once(method: str, fault, exchange: Exchange) -> None:
         if exchange.status and exchange.method == method and (kind := (method, "/packs/" in exchange.path)) not in seen:
