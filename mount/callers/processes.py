@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from scoutfs.host import linux
 from scoutfs.host.quoting import printable
 from scoutfs.host.scheduling import read_status
 
@@ -45,22 +44,6 @@ def group_of(pid: int) -> int:
     try:
         return os.getpgid(pid)
     except OSError:
-        return 0
-
-
-def session_of(pid: int) -> int:
-    """Return the session of a process, 0 if it has exited."""
-    try:
-        return os.getsid(pid)
-    except OSError:
-        return 0
-
-
-def process_of(tid: int) -> int:
-    """Return the PID of a thread's process, 0 if it has exited.  Unlike `lineage`, this never waits for the process."""
-    try:
-        return int(linux.first_names(f"/proc/{tid}/task")[0])
-    except OSError, IndexError:
         return 0
 
 

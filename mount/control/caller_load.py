@@ -1,27 +1,23 @@
-"""The load of each user and program of a mount, counted while it has a viewer.
-
-The dispatcher counts by thread ID.  A program may exit a millisecond after its last request, so each new thread is
-named in the next turn of the event loop.  That reads only files of /proc that no caller can block.
-"""
+"""The load of each user and program of a mount, counted while it has a viewer.  The dispatcher counts by thread."""
 
 import itertools
 import os
+from collections import defaultdict
 from collections.abc import Mapping
-from functools import cache
 from operator import add
 
 import trio
 
 from scoutfs.format.load import Share
-from scoutfs.mount.callers.processes import name_of, process_of, session_of
-from scoutfs.mount.fuse.load import OTHER, THREADS_MAX, Load
+from scoutfs.host.quoting import printable
+from scoutfs.mount.fuse.load import OTHER, Load
 
 WATCH_TIME = 70.0
 """Seconds after a look for which callers are counted.  It exceeds the longest interval of `scoutfs top`."""
 USERS_MAX, PROGRAMS_MAX = 24, 48
 """Numbers of users and of programs that a node tells apart."""
 
-KERNEL = "(kernel)"
+KERNEL = b"(kernel)"
 """Name for the requests that carry no thread ID, such as the write-back of mapped pages."""
 
 type Caller = tuple[int | None, str, str]
@@ -71,9 +67,6 @@ class CallerLoad:
         self._load = load
         self._users = CallerTable(USERS_MAX)
         self._programs = CallerTable(PROGRAMS_MAX)
-        self._names: dict[int, tuple[str, str]] = {}
-        """Program and parent of the threads in the table of `load`."""
-        self._name_of_leader = cache(name_of)
         self._is_wanted = trio.Event()
         self._watch = trio.CancelScope()
 
@@ -85,7 +78,7 @@ class CallerLoad:
         return self._users.rows(), self._programs.rows()
 
     async def run(self) -> None:
-        """Name the new callers after each `look`, until cancelled."""
+        """Count by caller after each `look`, until cancelled."""
         while True:
             await self._is_wanted.wait()
             try:
@@ -96,52 +89,40 @@ class CallerLoad:
             try:
                 self._load.watch(wake)
                 with self._watch:
-                    await self._name_newcomers(wake)
+                    await self._keep_room(wake)
             finally:
                 self._load.watch(-1)
                 os.close(wake)
             self._is_wanted = trio.Event()
             self._watch = trio.CancelScope()
 
-    async def _name_newcomers(self, wake: int) -> None:
+    async def _keep_room(self, wake: int) -> None:
         while True:
+            self._collect()
             await trio.lowlevel.wait_readable(wake)
             os.eventfd_read(wake)
-            for tid, leader in self._load.newcomers():
-                self._names_of(tid, leader)
-            if len(self._names) >= THREADS_MAX // 2:
-                self._collect()
 
     def _collect(self) -> None:
         """Move the sums of the threads to their users and programs."""
+        threads = defaultdict[tuple[int | None, bytes, bytes], list[Sums]](list)
+        known: dict[int, tuple[int, bytes, bytes]] = {}
+        for uid, tid, program, parent, sums in self._load.take():
+            if tid == 0:
+                program = KERNEL
+            elif tid != OTHER:
+                # Linux sends the last close of a file as root, regardless of the caller, which may be gone by then.
+                if uid == 0 and tid in known:
+                    uid, program, parent = known[tid]
+                known[tid] = uid, program, parent
+            threads[None if uid == OTHER else uid, program, parent].append(sums)
         users: dict[Caller, Sums] = {}
         programs: dict[Caller, Sums] = {}
-        uids: dict[int, int] = {}
-        for uid, tid, leader, sums in self._load.take():
-            names = self._names_of(tid, leader)
-            if tid not in (0, OTHER):
-                # Linux sends the last close of a file as root, regardless of the caller.
-                uids[tid] = uid or uids.get(tid, 0)
-            user = None if uid == OTHER else uids.get(tid, uid)
-            for table, caller in (users, (user, "", "")), (programs, (user, *names)):
-                table[caller] = _sum(table.get(caller, _NOTHING), sums)
-        self._names.clear()
-        self._name_of_leader.cache_clear()
+        for (user, program, parent), each in threads.items():
+            total = tuple(map(sum, zip(*each)))
+            for table, caller in (users, (user, "", "")), (programs, (user, printable(program), printable(parent))):
+                table[caller] = _sum(table.get(caller, _NOTHING), total)
         self._users.add(users)
         self._programs.add(programs)
-
-    def _names_of(self, tid: int, leader: int) -> tuple[str, str]:
-        """Return the names of a thread's program, and of the script or shell that it runs under.  See `Load.take`."""
-        if tid in (0, OTHER):
-            return KERNEL if tid == 0 else "", ""
-        if tid not in self._names:
-            name = name_of(tid)  # first, because it may be about to exit
-            pid = (name and process_of(tid)) or tid
-            if leader == pid:
-                leader = session_of(pid)
-            parent = "" if leader in (0, pid) else self._name_of_leader(leader)
-            self._names[tid] = name if pid == tid else name_of(pid), parent
-        return self._names[tid]
 
 
 def _sum(first: Sums, second: Sums) -> Sums:

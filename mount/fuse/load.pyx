@@ -1,11 +1,18 @@
 # cython: language_level=3, auto_pickle=False
-"""Counters of the requests that a mount answers: in total, and by caller while somebody watches.
+"""Counters of the requests that a mount answers: in total, and by caller while there is a viewer.
 
 Any thread may count, with or without the GIL.  Counting allocates nothing, and never waits for a caller.
+A program may exit a millisecond after its request, so each new thread is named at once.  That reads only files of /proc
+that no caller can block.
 """
 
 cimport cython
+from libc.errno cimport ESRCH, errno
+from libc.stdio cimport snprintf
+from libc.stdlib cimport atoi
 from libc.string cimport memcpy, memset
+from posix.fcntl cimport O_CLOEXEC, O_RDONLY, open as c_open
+from posix.unistd cimport close, read as c_read
 
 cdef extern from "<pthread.h>" nogil:
     int pthread_mutex_init(pthread_mutex_t* mutex, void* attributes)
@@ -18,6 +25,16 @@ cdef extern from "<sys/eventfd.h>" nogil:
 cdef extern from "<unistd.h>" nogil:
     int getpgid(int pid)
     int getsid(int pid)
+    long syscall(long number, ...)
+
+cdef extern from "<sys/syscall.h>":
+    long SYS_getdents64, SYS_tgkill
+
+cdef struct Dirent:  # struct linux_dirent64
+    uint64_t ino, offset
+    uint16_t length
+    char kind
+    char[5] name
 
 cdef uint32_t other = 0xFFFFFFFF
 
@@ -58,22 +75,26 @@ cdef class Load:
         return _as_tuple(&sums)
 
     def watch(self, int wake_fd):
-        """Count by caller, and signal the non-blocking eventfd `wake_fd` for each new one.  -1 ends that."""
+        """Count by caller, and signal the non-blocking eventfd `wake_fd` when the table is half full.  -1 ends that."""
         pthread_mutex_lock(&self._mutex)
         self._wake_fd = wake_fd
         pthread_mutex_unlock(&self._mutex)
 
-    def newcomers(self):
-        """Return (thread ID, leader) for the callers that are new since the last call, or since `take`."""
-        return [row[1:3] for row in self._copy(False)]
-
     def take(self):
-        """Empty the table of callers.  Return its rows: user ID, thread ID, PID of the leader or 0, and sums.
+        """Empty the table of callers.  Return its rows: user ID, thread ID, program, parent, and sums.
 
-        The leader is that of the thread's process group, or that of its session if the thread leads the group itself.
-        It is usually the script or shell that has started a program, and outlives it.
+        The parent is the leader of the program's process group, or that of its session if it leads the group itself.
+        It is usually the script or shell that has started the program.  A name that is unknown is empty.
         """
-        return self._copy(True)
+        # Python objects are made only after the unlock: a garbage collection could release the GIL.
+        cdef CallerRow[THREAD_ROWS + USER_ROWS + 1] rows
+        pthread_mutex_lock(&self._mutex)
+        cdef int count = self._used
+        memcpy(rows, self._rows, count * sizeof(CallerRow))
+        self._used = self._leader = 0
+        memset(self._slots, 0, sizeof(self._slots))
+        pthread_mutex_unlock(&self._mutex)
+        return [_row_as_tuple(&rows[at]) for at in range(count)]
 
     cdef CallerRow* _row(self, uint32_t uid, uint32_t tid, int limit) noexcept nogil:
         """Return the row of a caller, or NULL if it is new and `limit` rows are in use."""
@@ -87,25 +108,29 @@ cdef class Load:
         if self._used >= limit:
             return NULL
         row = &self._rows[self._used]
-        row[0] = CallerRow(uid, tid, _leader_of(tid), Sums(0, 0, 0, 0))
+        memset(row, 0, sizeof(CallerRow))
+        row.uid = uid
+        row.tid = tid
+        if tid != 0 and tid != other:
+            self._name(row)
         self._used += 1
         self._slots[slot] = self._used
-        eventfd_write(self._wake_fd, 1)
+        if self._used == THREAD_ROWS // 2:
+            eventfd_write(self._wake_fd, 1)
         return row
 
-    cdef list _copy(self, bint takes):
-        # Python objects are made only after the unlock: a garbage collection could release the GIL.
-        cdef CallerRow[THREAD_ROWS + USER_ROWS + 1] rows
-        pthread_mutex_lock(&self._mutex)
-        cdef int first = 0 if takes else self._announced
-        cdef int count = self._used - first
-        memcpy(rows, &self._rows[first], count * sizeof(CallerRow))
-        if takes:
-            self._used = 0
-            memset(self._slots, 0, sizeof(self._slots))
-        self._announced = self._used
-        pthread_mutex_unlock(&self._mutex)
-        return [(rows[at].uid, rows[at].tid, rows[at].leader, _as_tuple(&rows[at].sums)) for at in range(count)]
+    cdef void _name(self, CallerRow* row) noexcept nogil:
+        cdef int pid = _process_of(row.tid)
+        cdef int leader = getpgid(pid)
+        if leader == pid:
+            leader = getsid(pid)
+        _read_name(pid, &row.program)
+        if leader <= 0 or leader == pid:
+            return
+        if leader != self._leader:
+            self._leader = leader
+            _read_name(leader, &self._leader_name)
+        row.parent = self._leader_name
 
 
 cdef inline void _add(Sums* total, Sums* more) noexcept nogil:
@@ -119,11 +144,39 @@ cdef tuple _as_tuple(Sums* sums):
     return sums.requests, sums.read_bytes, sums.written_bytes, sums.nanoseconds
 
 
-cdef uint32_t _leader_of(uint32_t tid) noexcept nogil:
-    """Return the leader that `Load.take` describes.  Linux takes no lock for either call."""
-    if tid == 0 or tid == other:
-        return 0
-    cdef int leader = getpgid(tid)
-    if leader == <int>tid:
-        leader = getsid(tid)
-    return max(leader, 0)
+cdef tuple _row_as_tuple(CallerRow* row):
+    program, parent = row.program.text[: row.program.length], row.parent.text[: row.parent.length]
+    return row.uid, row.tid, program, parent, _as_tuple(&row.sums)
+
+
+cdef int _process_of(int tid) noexcept nogil:
+    """Return the PID of a thread's process, or `tid` if it has exited.  Many programs give their threads other names."""
+    if syscall(SYS_tgkill, tid, tid, 0) == 0 or errno != ESRCH:  # it is the main thread; signal 0 sends nothing
+        return tid
+    cdef uint64_t[16] entries  # room for ".", ".." and the first thread, which is the main one
+    cdef long size = 0, at = 0
+    cdef Dirent* entry
+    cdef int fd = _open_of(tid, "task")
+    if fd >= 0:
+        size = syscall(SYS_getdents64, fd, entries, sizeof(entries))
+        close(fd)
+    while at < size:
+        entry = <Dirent*>(<char*>entries + at)
+        if entry.name[0] != c".":
+            return atoi(entry.name)
+        at += entry.length
+    return tid
+
+
+cdef void _read_name(int pid, Name* name) noexcept nogil:
+    name.length = 0
+    cdef int fd = _open_of(pid, "comm")
+    if fd >= 0:
+        name.length = max(c_read(fd, name.text, NAME_SIZE) - 1, 0)  # without the newline
+        close(fd)
+
+
+cdef int _open_of(int tid, const char* file) noexcept nogil:
+    cdef char[32] path
+    snprintf(path, sizeof(path), "/proc/%d/%s", tid, file)
+    return c_open(path, O_RDONLY | O_CLOEXEC)

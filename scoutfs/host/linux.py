@@ -34,8 +34,6 @@ _SYNC_FILE_RANGE_WRITE_AND_WAIT = 7
 _PUNCH_HOLE_KEEP_SIZE = 3
 _MNT_DETACH = 2
 _RWF_DSYNC = 2
-_DIRENT = struct.Struct("=16xHx")
-"""`struct linux_dirent64` up to its name, with the length of the entry."""
 _PY_BUFFER = struct.Struct("PPnniiPPPPP")
 """`Py_buffer` of Python's stable ABI.  It begins with the address, the owner and the length in bytes."""
 
@@ -56,22 +54,6 @@ def pidfd_send_signal(pidfd: int, number: int) -> None:
 def pidfd_getfd(pidfd: int, fd: int) -> int:
     """Return a close-on-exec duplicate of another process's descriptor `fd`."""
     return _call("syscall", _SYS_PIDFD_GETFD, pidfd, fd, 0)
-
-
-def first_names(directory: str) -> list[bytes]:
-    """Return the first few names of a directory.  `os.scandir` would make Linux list a thousand."""
-    entries = ctypes.create_string_buffer(128)
-    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        size = _call("getdents64", fd, ctypes.addressof(entries), len(entries))
-    finally:
-        os.close(fd)
-    names, rest = [], entries.raw[:size]
-    while rest:
-        (length,) = _DIRENT.unpack_from(rest)
-        names.append(rest[_DIRENT.size : length].partition(b"\0")[0])
-        rest = rest[length:]
-    return [name for name in names if name not in (b".", b"..")]
 
 
 def unshare_descriptors() -> None:

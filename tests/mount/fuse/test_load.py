@@ -60,21 +60,32 @@ async def test_callers_are_counted_only_while_somebody_watches(wake):
     load.watch(wake)
     for uid in (1000, 1001, 1000):
         await unlink(recorder, uid, NO_THREAD)
-    assert os.eventfd_read(wake) == 2
-    assert (load.newcomers(), load.newcomers()) == ([(NO_THREAD, 0)] * 2, [])
-    assert [(uid, sums[0]) for uid, _, _, sums in load.take()] == [(1000, 2), (1001, 1)]
+    assert [(uid, *names, sums[0]) for uid, _, *names, sums in load.take()] == [
+        (1000, b"", b"", 2),
+        (1001, b"", b"", 1),
+    ]
     load.watch(-1)
     await unlink(recorder, 1000, NO_THREAD)
     assert (load.take(), load.totals()[0]) == ([], 5)
 
 
-@pytest.mark.parametrize("has_own_group", [False, True])
-async def test_the_leader_of_a_caller_is_known_after_its_exit(wake, has_own_group):
+@pytest.mark.parametrize("shell", ["sh -c", "bash -m -c"], ids=["its group", "own group"])
+async def test_a_caller_and_its_parent_are_named_after_their_exit(wake, shell):
     recorder = Recorder(None)
     recorder.dispatcher.load.watch(wake)
-    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, process_group=0 if has_own_group else None) as child:
-        await unlink(recorder, 0, child.pid)
-    assert recorder.dispatcher.load.newcomers() == [(child.pid, os.getsid(0) if has_own_group else os.getpgrp())]
+    command = [*shell.split(), "cat /proc/self/stat -; exit"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True) as parent:
+        assert parent.stdout
+        await unlink(recorder, 0, pid := int(parent.stdout.readline().split()[0]))
+    assert [row[1:4] for row in recorder.dispatcher.load.take()] == [(pid, b"cat", command[0].encode())]
+
+
+async def test_new_callers_wake_the_event_loop_only_when_the_table_is_half_full(wake):
+    recorder = Recorder(None)
+    recorder.dispatcher.load.watch(wake)
+    for number in range(THREADS_MAX):
+        await unlink(recorder, 7, NO_THREAD + number)
+    assert os.eventfd_read(wake) == 1
 
 
 async def test_a_full_table_loses_no_request(wake):
@@ -84,6 +95,6 @@ async def test_a_full_table_loses_no_request(wake):
         await unlink(recorder, 7, NO_THREAD + number)
     for uid in range(1000, 1300):
         await unlink(recorder, uid, NO_THREAD)
-    counts = {(uid, tid): sums[0] for uid, tid, _, sums in recorder.dispatcher.load.take()}
+    counts = {(uid, tid): sums[0] for uid, tid, _, _, sums in recorder.dispatcher.load.take()}
     assert (len(counts), sum(counts.values())) == (THREADS_MAX + 257, THREADS_MAX + 303)
     assert (counts[7, OTHER], counts[1000, OTHER], counts[OTHER, OTHER]) == (3, 1, 45)
