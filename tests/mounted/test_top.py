@@ -90,8 +90,8 @@ def test_the_view_outlasts_a_hung_node_and_a_failover(cluster: Cluster):
 
     top = cluster.start("scoutfs", "top", "--json", "--interval", "0.5", "--count", "200", str(viewer.directory))
     assert top.stdout
-    top.stdout.readline()
+    assert any(len(view["nodes"]) == 3 for view in map(json.loads, top.stdout))
     leader.umount()
-    remaining = {rids[id(viewer)]: "ok", rids[id(other)]: "ok"}
+    remaining = {rids[id(viewer)]: "ok", rids[id(other)]: "ok", rids[id(leader)]: "gone"}
     assert any(view["scope"] == "cluster" and states(view) == remaining for view in map(json.loads, top.stdout))
     top.kill()

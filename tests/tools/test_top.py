@@ -77,6 +77,16 @@ def test_a_node_without_a_current_report_has_no_rates():
     }
 
 
+def test_a_node_that_is_gone_keeps_its_row_until_its_host_mounts_again():
+    def states(*later: list[dict[str, Any]]) -> dict[str, str]:
+        return {each["rid"]: each["state"] for each in fields(view(last_of(both, *later)))["nodes"]}
+
+    both = [node("a", 1), node("b", 1, address="10.0.0.2")]
+    assert "fenced or unmounted" in screen(view(last_of(both, [node("a", 2)])), 5).text().splitlines()[4]
+    assert states([node("a", 2)], [node("a", 3), node("c", 1)]) == {"a": "ok", "b": "gone", "c": "measuring"}
+    assert states([node("a", 2)], [node("a", 3), node("d", 1, address="10.0.0.2")]) == {"a": "ok", "d": "measuring"}
+
+
 def test_rates_go_on_after_a_failover():
     differences = Differences()
     differences.add({"scope": "cluster", "nodes": [node("a", 1), node("b", 1)]})

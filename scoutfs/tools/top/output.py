@@ -18,6 +18,7 @@ _STATES: Mapping[State, str] = frozendict(
     {
         State.MEASURING: "measuring",
         State.NOT_RESPONDING: "not responding",
+        State.GONE: "fenced or unmounted",
         State.ABSENT: "not connected",
         State.EARLIER_VERSION: "earlier version",
         State.KERNEL_MODULE: "kernel module",
@@ -126,7 +127,7 @@ def _node_table(nodes: list[NodeRates]) -> Table:
     measured = [node.rates for node in nodes if node.rates]
     if len(measured) > 1:
         rows.append(("all", *_node_cells(Totals(*map(sum, zip(*measured)))), ""))
-    styles = ("failed" if node.state in (State.NOT_RESPONDING, State.ABSENT) else "" for node in nodes)
+    styles = ("failed" if node.state in (State.NOT_RESPONDING, State.ABSENT, State.GONE) else "" for node in nodes)
     return Table("", header, tuple(rows), tuple(styles))
 
 

@@ -19,6 +19,7 @@ class State(StrEnum):
     OK = "ok"
     MEASURING = "measuring"
     NOT_RESPONDING = "not_responding"
+    GONE = "gone"
     ABSENT = Presence.ABSENT
     EARLIER_VERSION = Presence.EARLIER_VERSION
     KERNEL_MODULE = Presence.KERNEL_MODULE
@@ -87,10 +88,15 @@ class ClusterRates:
 
 
 class Differences:
-    """The last two reports of each node.  They are kept through a failover, because the counters go on."""
+    """The last two reports of each node.  They are kept through a failover, because the counters go on.
+
+    A node that has left the cluster stays in the view until its host has a new node.
+    """
 
     def __init__(self) -> None:
         self._reports: dict[str, list[LoadReport]] = {}
+        self._seen: dict[str, NodeRates] = {}
+        """The nodes of the last view of the whole cluster, by rid."""
 
     def add(self, sample: Mapping[str, Any]) -> ClusterRates:
         """Take the contents of `.scoutfs/load`, and return the current rates."""
@@ -111,10 +117,21 @@ class Differences:
             found.contended.update(now.contended)
         if found.scope == "cluster":
             self._reports = {node.rid: self._reports[node.rid] for node in found.nodes}
+            found.nodes.extend(self._gone(found.nodes))
+            self._seen = {node.rid: node for node in found.nodes}
         found.nodes.sort(key=lambda node: (node.name, node.address or "", node.rid))
         for callers in found.users, found.programs:
             callers.sort(key=lambda caller: caller.traffic, reverse=True)
         return found
+
+    def _gone(self, present: list[NodeRates]) -> list[NodeRates]:
+        rids = {node.rid for node in present}
+        new_addresses = {node.address for node in present if node.rid not in self._seen}
+        return [
+            NodeRates(node.rid, node.host, node.address, False, State.GONE)
+            for node in self._seen.values()
+            if node.rid not in rids and node.address not in new_addresses
+        ]
 
     def _remember(self, entry: Mapping[str, Any]) -> list[LoadReport]:
         reports = self._reports.setdefault(entry["rid"], [])
