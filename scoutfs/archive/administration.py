@@ -23,6 +23,7 @@ from scoutfs.archive.jobs.reconcile import reconcile
 from scoutfs.archive.targets.cipher import ArchiveKey
 from scoutfs.archive.targets.targets import MARKER, Target, TargetError
 from scoutfs.host.paths import file_type
+from scoutfs.host.sizes import count_text
 
 
 def init(
@@ -218,7 +219,7 @@ def _check_mirror(volume: ArchivedVolume, mirror: Target) -> None:
     with suppress(TargetError):  # the old target may no longer exist
         lacking = sorted(name for name, size in _contents(volume.target).items() if stored.get(name) != size)
     if lacking:
-        problem = f"lacks {len(lacking)} objects, such as {lacking[0]}"
+        problem = f"lacks {count_text(len(lacking), 'object')}, such as {lacking[0]}"
     else:
         problem = _restore_problem(mirror, head, stored)
     if problem:
@@ -236,7 +237,7 @@ def _restore_problem(mirror: Target, head: CatalogHead, stored: dict[str, int]) 
     if survey.damage:
         return f"is incomplete: {survey.damage[min(survey.damage)]}"
     count = sum(1 for _ in survey.suspects)
-    return f"lacks the copies of {count} files" if count else ""
+    return f"lacks the copies of {count_text(count, 'file')}" if count else ""
 
 
 def _contents(target: Target) -> dict[str, int]:
@@ -256,7 +257,8 @@ def _check_unneeded(volume: ArchivedVolume, force: bool) -> None:
     Scanner(volume).run()
     needed = ArchiveState.OFFLINE, ArchiveState.LOST, ArchiveState.CONFLICT
     if count := sum(total.count for total in volume.totals(marks.TOTALS) if total.name[1] in needed):
-        raise ScoutfsError(f"{count} offline files need {volume.policy.target}: recall or delete them", errno.EBUSY)
+        text = f"{volume.policy.target} has the data of {count_text(count, 'offline file')}"
+        raise ScoutfsError(f"{text}: recall or delete all offline files", errno.EBUSY)
 
 
 def _checked_target(volume: ArchivedVolume, policy: Policy, key: ArchiveKey | None) -> Target:

@@ -1,4 +1,4 @@
-"""The one style in which output and messages show a size."""
+"""The one style in which output and messages show a size or a number of things."""
 
 _UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB")
 _STEP = 1024
@@ -12,3 +12,8 @@ def size_text(size: int) -> str:
         value /= _STEP
         unit += 1
     return f"{round(value, 2):g} {_UNITS[unit]}"
+
+
+def count_text(count: int, noun: str) -> str:
+    """Format a count with a noun that has a regular plural, as in `1 file` or `2 files`."""
+    return f"{count} {noun}{'s' * (count != 1)}"

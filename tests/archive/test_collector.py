@@ -131,7 +131,7 @@ def test_an_old_snapshot_finds_the_copies_that_were_repacked_since(
 ):
     snapshot, contents = snapshot_from_before_a_repack(model, monkeypatch)
     administration.adopt(snapshot, force=True)
-    assert "the copies of 1 files" in collector.collect(snapshot).problems[0]
+    assert "the copies of 1 file" in collector.collect(snapshot).problems[0]
     administration.end_hold(snapshot)
     for days in 0, KEEP_DELETED + 1, 2, KEEP_DELETED + 1, 2:
         model.let_pass(days * DAY)
@@ -292,7 +292,7 @@ def test_a_file_does_not_get_a_copy_from_another_volume(model: ArchiveModel):
     administration.adopt(restored)
     assert restored.paths()["a"] == model.ino("b")
     model.store.lose(model.recorded_pack(model.ino("a")))
-    assert "the copies of 1 files" in collector.collect(restored).problems[0]
+    assert "the copies of 1 file" in collector.collect(restored).problems[0]
 
 
 def test_a_file_does_not_get_the_copy_of_an_identical_file(model: ArchiveModel):
@@ -304,7 +304,7 @@ def test_a_file_does_not_get_the_copy_of_an_identical_file(model: ArchiveModel):
         assert list(chain.from_iterable(copier.copy(volume, [ino]))) == [(ino, None)]
     assert not any(error for _, error in releaser.release(volume, inos))
     model.store.lose(model.recorded_pack(inos[0]))
-    assert "the copies of 1 files" in collector.collect(volume).problems[0]
+    assert "the copies of 1 file" in collector.collect(volume).problems[0]
     assert [model.state(ino) for ino in inos] == ["lost", "offline"]
 
 

@@ -170,7 +170,7 @@ def test_a_lost_file_puts_the_archive_on_hold(model: ArchiveModel):
     pack = model.recorded_pack(ino)
     model.repair(ino, "inode")
     model.let_days_pass(*MONTHS)
-    assert "has lost 1 archived files" in model.volume.policy.hold
+    assert "has lost 1 archived file," in model.volume.policy.hold
     model.undelete("a")
     assert model.recorded_pack(model.ino("a")) == pack
 

@@ -26,6 +26,7 @@ from scoutfs.archive.jobs.expiry import PackReferences
 from scoutfs.archive.jobs.relocation import OtherPlace, relocate
 from scoutfs.archive.targets.targets import ColdObject, Target, UnreadableObject
 from scoutfs.host.quoting import shown
+from scoutfs.host.sizes import count_text
 
 
 class CatalogSurvey(NamedTuple):
@@ -215,10 +216,11 @@ def note_all_verified(volume: ArchivedVolume, begun: float) -> None:
 
 def _problems(counts: Counter[str], unreadable: str) -> Iterator[str]:
     if counts["bad"]:
-        text = f"the target has lost or damaged the copies of {counts['bad']} files; online ones are copied again"
+        bad = count_text(counts["bad"], "file")
+        text = f"the target has lost or damaged the copies of {bad}; online files are copied again"
         yield f"{text}: check its storage and its lifecycle rules, then run scoutfs archive collect DIR"
     if counts["unreadable"]:
-        yield f"{counts['unreadable']} files could not be verified, such as {unreadable}"
+        yield f"{count_text(counts['unreadable'], 'file')} could not be verified, such as {unreadable}"
 
 
 def path_of(volume: ArchivedVolume, ancestry: Ancestry, ino: int) -> bytes:

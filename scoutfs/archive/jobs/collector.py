@@ -39,7 +39,7 @@ from scoutfs.archive.targets.targets import (
     UnreadableObject,
 )
 from scoutfs.host.quoting import shown
-from scoutfs.host.sizes import size_text
+from scoutfs.host.sizes import count_text, size_text
 
 _DAMAGE_NAMED_MAX = 3
 
@@ -180,7 +180,8 @@ class _Round:
         """Return what a round would do, without changing anything."""
         _, survey, plan = self._plan(self._idle_packs(), now=self._volume.clock.now())
         if count := sum(1 for _ in survey.suspects):
-            self._problems.append(f"the target lacks the copies of {count} files: run scoutfs archive collect DIR")
+            files = count_text(count, "file")
+            self._problems.append(f"the target lacks the copies of {files}: run scoutfs archive collect DIR")
         return self._result(plan, survey, CopyChecks(0, 0, [], has_gaps=False))
 
     def _would_expire_a_needed_copy(self, plan: CollectionPlan, doubtful: InodeSet) -> bool:

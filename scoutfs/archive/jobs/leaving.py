@@ -23,7 +23,7 @@ from scoutfs.archive.jobs import holdings, recall
 from scoutfs.archive.jobs.copier import Progress, no_progress
 from scoutfs.archive.targets import packs
 from scoutfs.archive.targets.targets import ColdObject
-from scoutfs.host.sizes import size_text
+from scoutfs.host.sizes import count_text, size_text
 
 THAW_PAUSE = 60.0
 """Seconds between two attempts at the copies that are being thawed."""
@@ -202,5 +202,5 @@ def _changed(feed: ChangeFeed) -> InodeSet:
 
 def _refuse_for(count: int) -> None:
     if count:
-        text = f"the archive stays attached, because of {count} file{'s' * (count != 1)}"
-        raise ScoutfsError(f"{text}: mend or delete them, and run the command again", errno.EBUSY)
+        text = f"the archive stays attached, because of {count_text(count, 'file')}"
+        raise ScoutfsError(f"{text}: mend or delete each, and run the command again", errno.EBUSY)

@@ -25,6 +25,7 @@ from scoutfs.archive.files.throttle import no_pace
 from scoutfs.archive.files.volume import ArchivedVolume
 from scoutfs.archive.jobs import releaser
 from scoutfs.archive.targets.packs import CopyRecord
+from scoutfs.host.sizes import count_text
 
 OLDER = "a repair has left it with an older version than its copy, or with none"
 
@@ -138,10 +139,10 @@ class _Comparison:
         if self._doubt:
             loss = f"a repair may have lost archived files, and {self._doubt}"
         elif lost:
-            loss = f"a repair has lost {lost} archived files, such as {example[:80]!a}"
+            loss = f"a repair has lost {count_text(lost, 'archived file')}, such as {example[:80]!a}"
         else:
             return ""
-        return f"{loss}: bring them back with scoutfs archive undelete --at catalog:{self._last} DIR"
+        return f"{loss}: undo that with scoutfs archive undelete --at catalog:{self._last} DIR"
 
     def _mend(self, found: list[CatalogRow]) -> list[CatalogRow]:
         """Restore the copy record of each file that the repair affected, and mark the file as in conflict.

@@ -40,7 +40,7 @@ from scoutfs.archive.targets.encrypted import KEY_IS_LOST
 from scoutfs.host.amounts import BadValue
 from scoutfs.host.paths import run_directory
 from scoutfs.host.quoting import printable
-from scoutfs.host.sizes import size_text
+from scoutfs.host.sizes import count_text, size_text
 
 LOCAL_SILENT_AFTER = 10.0
 """Seconds without a status update after which this host's service is considered stopped."""
@@ -174,11 +174,11 @@ class ArchiveStatus(NamedTuple):
         yield from (f"{path}: {text}" for path, text in self.failures.items())
         more = self.files["lost"] + self.files["failed"] - len(self.failures)
         if more > 0:
-            yield f"{more} more files are lost or cannot be copied: see scoutfs archive ls DIR"
+            yield f"copies are lost or cannot be made for {count_text(more, 'more file')}: see scoutfs archive ls DIR"
         yield from (f"{path}: {text}; {RESOLVE}" for path, text in self.conflicts.items())
         more = self.files["conflict"] - len(self.conflicts)
         if more > 0:
-            yield f"{more} more files are in conflict with their copies: see scoutfs archive ls DIR"
+            yield f"there is a conflict with the copy for {count_text(more, 'more file')}: see scoutfs archive ls DIR"
         yield from self.findings
         if self.has_key and self.key_tried_age is None:
             yield KEY_IS_UNTRIED

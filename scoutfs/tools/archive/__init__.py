@@ -14,6 +14,7 @@ from scoutfs.archive.jobs.status import START, hold_text, read_status
 from scoutfs.archive.restore import conflicts
 from scoutfs.errors import UsageError
 from scoutfs.host.amounts import parse_number
+from scoutfs.host.sizes import count_text
 from scoutfs.tools.archive import du, files, keys, restoring, steering
 from scoutfs.tools.archive.mounts import Actions, as_root, mount_point, opened
 from scoutfs.tools.host_names import check_url
@@ -235,7 +236,7 @@ def _collect(args: argparse.Namespace) -> int:
     for text in collected.problems:
         problems(os.fsencode(args.mount), text)
     if collected.conflicts:
-        text = f"{collected.conflicts} files disagree with their copies: see scoutfs archive status DIR"
+        text = f"data and copy disagree for {count_text(collected.conflicts, 'file')}: see scoutfs archive status DIR"
         problems(os.fsencode(args.mount), text)
     return problems.status
 

@@ -12,7 +12,7 @@ from scoutfs.archive.jobs import audit, leaving
 from scoutfs.archive.jobs.queue_releaser import standing_by
 from scoutfs.archive.jobs.reconcile import reconcile
 from scoutfs.errors import ScoutfsError
-from scoutfs.host.sizes import size_text
+from scoutfs.host.sizes import count_text, size_text
 from scoutfs.tools.archive.mounts import opened
 from scoutfs.tools.json_output import json_line, json_name
 from scoutfs.tools.progress import shown_progress
@@ -63,7 +63,8 @@ def _depart(args: argparse.Namespace, volume: ArchivedVolume) -> None:
 
     @cache
     def on_thaw(count: int) -> None:
-        print(f"scoutfs: archive leave: waiting for the thaw of {count} files, which can take hours", file=sys.stderr)
+        files = count_text(count, "file")
+        print(f"scoutfs: archive leave: waiting for the thaw of {files}, which can take hours", file=sys.stderr)
 
     if not args.dry_run:
         reconcile(volume)
@@ -75,7 +76,7 @@ def _depart(args: argparse.Namespace, volume: ArchivedVolume) -> None:
     if volume.policy.is_encrypted:
         text = f"afterwards, only the recovery key can read {target}; the next archive init deletes the volume's copy"
         print(f"scoutfs: archive leave: {text} of the key", file=sys.stderr)
-    amount = f"{size_text(need.bytes)} in {need.files} file{'s' * (need.files != 1)}"
+    amount = f"{size_text(need.bytes)} in {count_text(need.files, 'file')}"
     if args.dry_run or need.bytes > departure.room:
         text = f"{amount} would be recalled; there is room for {size_text(departure.room)}."
         _print(args, text, has_left=False, **fields)

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from scoutfs.archive.files.bandwidth import UNLIMITED
 from scoutfs.archive.files.orders import RESUME
 from scoutfs.archive.jobs.status import NAMED_MAX, ArchiveStatus, age_text
-from scoutfs.host.sizes import size_text
+from scoutfs.host.sizes import count_text, size_text
 
 
 def archive_rows(found: ArchiveStatus) -> list[tuple[str, str]]:
@@ -13,7 +13,7 @@ def archive_rows(found: ArchiveStatus) -> list[tuple[str, str]]:
 
     def amount(*states: str) -> str:
         count = sum(found.files[state] for state in states)
-        return f"{size_text(sum(found.bytes[state] for state in states))} in {count} file{'s' * (count != 1)}"
+        return f"{size_text(sum(found.bytes[state] for state in states))} in {count_text(count, 'file')}"
 
     if found.policy is None:
         return []

@@ -177,12 +177,12 @@ def test_wrong_setups_are_refused(cluster: Cluster):
         assert text in site.refusal(*words)
     assert os.listdir(site.target) == []
     site.init().archive("release", site.root)
-    assert "1 offline files need" in site.refusal("init", "--force", site.root, cluster.directory)
+    assert "of 1 offline file:" in site.refusal("init", "--force", site.root, cluster.directory)
     assert "has no file scoutfs-archive" in site.refusal("set", site.root, f"target={cluster.directory}")
     half = shutil.copytree(site.target, cluster.directory / "half", ignore=shutil.ignore_patterns("*.tar"))
-    assert "lacks 1 objects" in site.refusal("set", site.root, f"target={half}")
+    assert "lacks 1 object," in site.refusal("set", site.root, f"target={half}")
     moved = site.target.rename(cluster.directory / "moved")
-    assert "lacks the copies of 1 files" in site.refusal("set", site.root, f"target={half}")
+    assert "lacks the copies of 1 file" in site.refusal("set", site.root, f"target={half}")
     site.archive("set", site.root, f"target={moved}")
     site.archive("recall", site.root)
 
