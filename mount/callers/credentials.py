@@ -11,6 +11,7 @@ from contextlib import suppress
 
 from scoutfs.files.acl import ACL_NAMES
 from scoutfs.files.caller import ALL_CAPABILITIES, ROOT, Caller, Capability
+from scoutfs.host.linux import LIBC
 from scoutfs.host.scheduling import read_status
 from scoutfs.mount.fuse.protocol import Request
 
@@ -27,7 +28,6 @@ _BITS = {
 NO_CAPABILITIES = Capability(0)
 _WITHOUT_FSETID = ALL_CAPABILITIES & ~Capability.FSETID
 
-_LIBC = ctypes.CDLL(None)
 _CAPGET_VERSION = 0x20080522
 
 
@@ -139,7 +139,7 @@ def has_capability(request: Request, capability: Capability) -> bool:
         return True
     # The effective, permitted and inheritable sets for capabilities 0 to 31, followed by the same for 32 to 63.
     sets = (ctypes.c_uint32 * 6)()
-    if request.pid <= 0 or _LIBC.capget(struct.pack("Ii", _CAPGET_VERSION, request.pid), sets):
+    if request.pid <= 0 or LIBC.capget(struct.pack("Ii", _CAPGET_VERSION, request.pid), sets):
         return False
     with suppress(OSError):
         return bool(sets[0] & _BITS[capability]) and _is_in_our_user_namespace(request.pid)

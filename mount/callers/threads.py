@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 import trio
 
+from scoutfs.host.linux import AT_STATX_DONT_SYNC, LIBC
 from scoutfs.host.mount_table import mount_table
 from scoutfs.host.scheduling import read_status
 from scoutfs.host.workers import Tier, offload
@@ -30,8 +31,6 @@ PATIENCE = 1.0
 _DESCRIPTOR_ARGUMENTS = (1, 3)
 """Fields of /proc/TID/syscall that may hold the target descriptor: the first argument, or the third for splice(2)."""
 _OFD_COMMANDS = fcntl.F_OFD_GETLK, fcntl.F_OFD_SETLK, fcntl.F_OFD_SETLKW
-_LIBC = ctypes.CDLL(None)
-_AT_STATX_DONT_SYNC = 0x4000
 _STATX_INO = 0x100
 _STATX = struct.Struct("=28xH2xQ96xII112x")
 """Layout of struct statx that extracts the mode, the inode number and the device's major and minor numbers."""
@@ -392,7 +391,7 @@ def _cached_status(path: bytes) -> tuple[int, ...]:
     """Return the mode, the inode number, and the major and minor device numbers of a file; zeros on an error."""
     found = ctypes.create_string_buffer(_STATX.size)
     # Avoid stat(2), which might send a GETATTR request to this very process.
-    _LIBC.statx(0, path, _AT_STATX_DONT_SYNC, _STATX_INO, found)
+    LIBC.statx(0, path, AT_STATX_DONT_SYNC, _STATX_INO, found)
     return _STATX.unpack(found)
 
 

@@ -16,7 +16,6 @@ class Dispatcher:
     handles: dict[int, Any]
     load: Load
     mapped: object
-    root_guard: object
     caches_listings: bool
     last_handle: int
     last_retired: int
@@ -34,6 +33,10 @@ class Dispatcher:
         backlog: Any = None,
         spool: Any = None,
         lane: Any = None,
+        *,
+        mapped: object = False,
+        root_guard: object = None,
+        load: Load | None = None,
     ) -> None: ...
     def count(self, name: str) -> int: ...
     def read_requests(self, scope: trio.CancelScope) -> bool | Awaitable[None]: ...

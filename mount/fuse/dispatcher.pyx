@@ -1,9 +1,10 @@
 # cython: language_level=3, auto_pickle=False
-"""The FUSE request dispatcher, which decodes each request, runs its handler once, and writes the reply.
+"""The FUSE request dispatcher, which decodes each request, runs its handler, and writes the reply.
 
-A handler receives the arguments that `_decode` returns, followed by the `Request`.  It returns either its result or a
-coroutine, which starts immediately in the task that reads requests.  Only if the coroutine suspends is the request
-registered as in flight, and another task takes over reading.  There is no checkpoint between a handler and its reply.
+A handler receives the arguments that `_decode` returns, followed by the `Request`.  It returns its result, or raises
+`Wait` to be called again (`scoutfs.client.volume.retry`), or returns a coroutine.  A wait or a coroutine starts
+immediately in the task that reads requests.  Only if it suspends is the request registered as in flight, and another
+task takes over reading.  There is no checkpoint between a handler and its reply.
 
 A read that suspends only to wait for a fast device is *parked* instead, and needs no task
 (docs/internals/design.md#speed).  The dispatcher polls for parked reads during a short *turn*, in which no other task
@@ -36,6 +37,7 @@ import outcome
 import trio
 from trio.lowlevel import current_task
 
+from scoutfs.client.volume.retry import Wait, call, repeated
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.attributes import NewAttributes
 from scoutfs.files.errors import FileError
@@ -275,8 +277,9 @@ cdef class Dispatcher:
 
     cdef readonly _Memory buffer
     cdef readonly dict handles
-    cdef public object mapped, root_guard
-    cdef public Load load
+    cdef public object mapped
+    cdef object _root_guard
+    cdef readonly Load load
     cdef public bint caches_listings
     cdef int _fd
     cdef size_t _max_write
@@ -302,7 +305,8 @@ cdef class Dispatcher:
     cdef dict _parked_in_flight
 
     def __init__(
-        self, int fd, size_t max_write, handlers, control, inflight, errors, direct, backlog=None, spool=None, lane=None
+        self, int fd, size_t max_write, handlers, control, inflight, errors, direct, backlog=None, spool=None,
+        lane=None, *, mapped=False, root_guard=None, load=None,
     ):
         cdef _Row row
         self._fd, self._max_write, self._inflight, self._errors = fd, max_write, inflight, errors
@@ -311,7 +315,8 @@ cdef class Dispatcher:
         if lane is not None:
             lane.answer, self._in_lane = self._answer_lane, lane.unanswered
         self._direct, self._parked, self.turn = direct, [], TURN
-        self._parked_in_flight, self.load = inflight.parked, Load()
+        self._parked_in_flight, self.load = inflight.parked, load or Load()
+        self.mapped, self._root_guard = mapped, root_guard
         self.buffer, self.handles, self._rows, self._named = _Memory(max_write), {}, {}, {}
         for opcode, (name, result) in TABLE.items():
             row = self._rows[opcode] = self._named.setdefault(name, _Row())
@@ -471,9 +476,12 @@ cdef class Dispatcher:
         handler = row.for_control if request.is_control else row.for_volume
         if self._is_direct(request):
             return self._direct.read(_owner(request), partial(handler, *request.arguments, request))
-        if _is_for_root(request) and self.root_guard and self.root_guard.applies_to(request):
-            return self.root_guard.run_checked(request, partial(handler, *request.arguments, request))
-        return _call(handler, request)
+        if _is_for_root(request) and self._root_guard and self._root_guard.applies_to(request):
+            return self._root_guard.run_checked(request, partial(call, handler, *request.arguments, request))
+        try:
+            return _call(handler, request)
+        except Wait as wait:
+            return repeated(wait.call_again, partial(handler, *request.arguments, request))
 
     cdef _step(self, _Running running, sent):
         """Run a handler until it finishes or suspends.  Return an awaitable if it needs the current task, else True."""
@@ -619,6 +627,7 @@ cdef class Dispatcher:
         request.scope = trio.CancelScope()
         if row.name == "write":
             # The handler has to see writes in the order of arrival.  Only its coroutine waits.
+            request.is_queued = True
             deferred.coroutine = self._handle(row, request)
             self._has_deferred_write = True
         self._inflight.add(request)

@@ -10,7 +10,6 @@ import mmap
 import os
 import select
 import struct
-import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cached_property
@@ -19,7 +18,7 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from scoutfs.host.scheduling import is_blocked
+from scoutfs.host.scheduling import offload_watched
 from scoutfs.host.workers import Tier, event_loop, offload
 from scoutfs.mount.fuse.backlog import Backlog
 from scoutfs.mount.fuse.protocol import node_of, send_each
@@ -44,7 +43,6 @@ _NO_INO = 2**64 - 1
 _OFFSET_MAX = 2**63 - 1
 _UNREADABLE = memoryview(mmap.mmap(-1, 1, prot=0))
 """One byte of memory that the kernel cannot read, see `Notifications.grow`."""
-_BLOCKED_POLL = 0.001
 _BLOCKED_TIMEOUT = 1.0
 """Seconds after which an invalidation is assumed to be blocked.
 
@@ -284,30 +282,3 @@ class BlockingNotifications:
 
     async def _send[*Arguments](self, function: Callable[[*Arguments], None], *arguments: *Arguments) -> None:
         await offload(function, *arguments, limiter=self._threads, tier=Tier.BACKGROUND)
-
-
-async def offload_watched[Result](
-    function: Callable[[int], Result],
-    blocked: Callable[[], None],
-    limiter: trio.CapacityLimiter,
-    tier: Tier = Tier.REQUEST,
-) -> Result:
-    """Run `function` in a thread, passing it the thread's ID.  Call `blocked` once if that thread blocks."""
-    thread = 0
-
-    def run() -> Result:
-        nonlocal thread
-        thread = threading.get_native_id()
-        return function(thread)
-
-    async def watch() -> None:
-        await trio.sleep(_BLOCKED_POLL)
-        while not is_blocked(thread):
-            await trio.sleep(_BLOCKED_POLL)
-        blocked()
-
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(watch)
-        result = await offload(run, limiter=limiter, tier=tier)
-        nursery.cancel_scope.cancel()
-    return result

@@ -97,9 +97,10 @@ cdef extern from "<linux/fuse.h>":
 cdef class Request:
     cdef readonly uint64_t unique, ino
     cdef readonly uint32_t uid, gid, pid, umask, flags
-    cdef readonly bint pages, kills_set_ids, wants_birth_time
+    cdef readonly bint pages, kills_set_ids, wants_birth_time, is_queued
     cdef readonly str name
     cdef readonly tuple arguments
+    cdef public uint64_t new_ino
     cdef public object scope, interruptible
     cdef uint32_t size
     cdef bint is_control

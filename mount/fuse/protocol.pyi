@@ -28,6 +28,8 @@ class Request:
     pages: the READ fills the page cache, or the WRITE writes back dirty mapped pages (and so has no caller or flags)
     kills_set_ids: the caller of a write or truncate lacks CAP_FSETID
     wants_birth_time: the GETATTR has arrived as a STATX, whose reply also carries the birth time
+    is_queued: the WRITE is in the backlog, so its handler must leave the work to the awaitable that it returns
+    new_ino: number that the handler has drawn for a new inode and keeps when it is called again, or 0
     name, arguments: the name of the handler, and the arguments that it receives before the request itself
     scope: once the request has suspended, this is cancelled if the caller is killed or the connection ends
     interruptible: a scope that any signal cancels, used for waits such as for a file lock
@@ -43,6 +45,8 @@ class Request:
     pages: bool
     kills_set_ids: bool
     wants_birth_time: bool
+    is_queued: bool
+    new_ino: int
     name: str
     arguments: tuple[Any, ...]
     scope: trio.CancelScope

@@ -1,5 +1,9 @@
 """File access on a node of a cluster, which handles FUSE requests under cluster locks.
 
+A handler is a plain function.  It checks, reads or changes the volume, reports to a door of `kernel_cache`, and returns
+the reply.  If it has to wait, it raises `Wait` before its first change, and the dispatcher calls it again; see
+`scoutfs.client.volume.retry`.  Only transfers of data, long scans, and waits after a change are coroutines.
+
 The modules:
 
     files, lookup                entry point: handlers that modify files, and those that read names and attributes
@@ -7,7 +11,7 @@ The modules:
     scans                        scans of attributes and links, in steps
     open_file                    reads and writes of an open file
     extent_tables                the extents that the lane gets for small direct reads
-    write, allocating, zeroing   WRITE and FALLOCATE, and their effects on the kernel's pages
+    write, allocating, zeroing   WRITE and FALLOCATE
     write_order                  the appends that wait for earlier direct writes
     runner                       operations that may first have to finish a truncate or wait for data
     backed_pages                 block loans for mapped pages

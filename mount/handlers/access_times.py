@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 import random
 import time
+from collections.abc import Awaitable
 from contextlib import suppress
 from functools import partial
 from mmap import PAGESIZE
@@ -69,14 +70,19 @@ class AccessTimes:
         self._links: dict[int, int] = {}
         """Time at which the kernel has cached the target of each symbolic link, oldest first."""
 
-    async def watch_reads(self, inode: InodeItem, flags: int) -> None:
+    def watch_reads(self, inode: InodeItem, flags: int) -> Awaitable[None] | None:
         """Before the open of an unread file with cached pages, drop enough of them that a read reaches the node.
 
         Programs read a file from its start, or what has been added to its end.  Any other read counts after a day.
+        Returns None if there is nothing to drop.
         """
+        found = self._cache.known(inode.ino)
+        if flags & _MODE_BITS not in _READING or not found.is_unread(inode) or not found.has_pages:
+            return None
         now = time.clock_gettime_ns(KERNEL_CLOCK)
-        if flags & _MODE_BITS not in _READING or not self._counts(now):
-            return
+        return self._drop_ends(inode, now) if self._counts(now) else None
+
+    async def _drop_ends(self, inode: InodeItem, now: int) -> None:
         pages = self._cache.pages
         if pages.is_mappable(inode.ino):
             self.read(inode)  # the pages may be pinned, so the open has to count

@@ -13,6 +13,8 @@ cdef class ReadWriteFiles(FileLookup):
     cdef readonly object runner
     cdef bint _needs_flush
 
-    cdef tuple _opened(self, InodeItem inode, flags, Request request, bint is_new)
-    cdef Entry _created(self, dir_ino, bytes name, InodeItem inode, pid)
-    cdef _unlinked(self, InodeItem inode)
+    cdef InodeItem _make(self, dir_ino, bytes name, mode, device, Request request)
+    cdef _new_ino(self, dir_ino, is_directory, Request request, bytes name)
+    @cython.locals(file=ReadWriteOpenFile)
+    cdef tuple _created(self, Entry entry, InodeItem inode, flags, Request request)
+    cdef InodeItem _unlinked(self, InodeItem inode)

@@ -1,26 +1,27 @@
 # cython: annotation_typing=False, auto_pickle=False
-"""Handlers of the FUSE requests that modify files.  Each runs as one or more operations under cluster locks."""
+"""Handlers of the FUSE requests that modify files.  Most are one operation, run with `try_run`.
+
+Nothing after that call may raise Wait, because the handler would then make its change again.
+"""
 
 from __future__ import annotations
 
 import errno
 import os
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from functools import partial
 from stat import S_IFDIR, S_IFREG, S_ISDIR
 from typing import TypeVar
 
-import trio
-
+from scoutfs.client.volume.retry import Soon, after, call, settled, then
 from scoutfs.client.volume.volume_client import VolumeClient
-from scoutfs.errors import ScoutfsError
 from scoutfs.files.acl import Access, permits, remove_attribute, set_attribute
 from scoutfs.files.attributes import NO_ATTRIBUTES, NewAttributes, prepare_write, set_attributes_and_compare
 from scoutfs.files.batch import WriteBatch
-from scoutfs.files.caller import Capability
+from scoutfs.files.caller import Caller, Capability
 from scoutfs.files.data.allocation import Preallocation
 from scoutfs.files.data.extents import check_online
+from scoutfs.files.data.unwritten import read_recounted_inode
 from scoutfs.files.errors import (
     DamagedItem,
     Exists,
@@ -34,8 +35,10 @@ from scoutfs.files.errors import (
 )
 from scoutfs.files.inode_item import InodeItem, read_inode_item
 from scoutfs.files.namespace.create import create, create_unlinked, symlink
+from scoutfs.files.namespace.directory import entry_ino
 from scoutfs.files.namespace.linking import link, rmdir, unlink
-from scoutfs.files.namespace.rename import Names, RenameFlag, Whiteout
+from scoutfs.files.namespace.rename import Kinship, KinshipNeeded, Names, RenameFlag, Whiteout, rename
+from scoutfs.files.store import read_lock
 from scoutfs.log import Log
 from scoutfs.mount.callers.credentials import (
     attribute_changer,
@@ -57,11 +60,11 @@ from scoutfs.mount.callers.threads import (
     truncated_size,
 )
 from scoutfs.mount.fuse.handlers import OpenedFile, Report
-from scoutfs.mount.fuse.protocol import Entry, OpenReply, Request, attributes_of
+from scoutfs.mount.fuse.protocol import Entry, OpenReply, Request
 from scoutfs.mount.fuse.root import RootDirectory
 from scoutfs.mount.handlers.allocating import Allocating
 from scoutfs.mount.handlers.directory import OpenDirectory
-from scoutfs.mount.handlers.lookup import FileLookup, entry_ino, read_lock
+from scoutfs.mount.handlers.lookup import FileLookup
 from scoutfs.mount.handlers.loss_reports import before_link, before_rename
 from scoutfs.mount.handlers.lost_changes import LostChanges
 from scoutfs.mount.handlers.open_file import ReadWriteOpenFile
@@ -70,10 +73,7 @@ from scoutfs.mount.handlers.scans import ask_in_steps
 from scoutfs.mount.handlers.staging_waiters import KernelLocks, Waits
 from scoutfs.mount.handlers.zeroing import Zeroing
 from scoutfs.mount.host.access_mode import DEFAULT_MODE, MountMode
-from scoutfs.mount.kernel_cache.bulk_write_back import WriteBackHandle
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
-from scoutfs.mount.kernel_cache.kernel_size import Need
-from scoutfs.mount.kernel_cache.own_calls import Purpose
 
 Result = TypeVar("Result")
 
@@ -83,15 +83,12 @@ _PERMISSIONS = 0o7777
 _ACCESS = Access.READ, Access.WRITE, Access.READ | Access.WRITE, Access.READ | Access.WRITE
 """Permissions that open(2) requires, indexed by its access mode."""
 _CHOWN, _FOWNER = Capability.CHOWN, Capability.FOWNER
-_NAMELESS_TIMEOUT = 1e9
-"""Seconds for which the dentry of an O_TMPFILE file is valid.
-
-It has no name that could change, and none by which an overlay could revalidate it (spec 06 §11.4).
-"""
+_Opened = tuple[OpenedFile, OpenReply]
+_Created = tuple[OpenedFile, OpenReply, Entry]
 
 
 class ReadWriteFiles(FileLookup):
-    """Handlers of all file requests on a node of a cluster.  They raise ScoutfsError or OSError.
+    """Handlers of all file requests on a node of a cluster.  They raise Wait, ScoutfsError or OSError.
 
     The kernel has already checked permissions, but perhaps before another node changed them.  So the handlers check
     again whatever depends on the owner or the group (kernel-caches §11).
@@ -123,95 +120,74 @@ class ReadWriteFiles(FileLookup):
         self.runner.linkable.discard(ino)
         self._cache.forget(ino, count)
 
-    async def setattr(self, ino: int, new: NewAttributes, size: int | None, request: Request) -> Entry:
-        own = self._cache.own_calls.of(request)
-        if own.purpose is Purpose.SIZE_PROBE:
-            # A probe calls chown(2) only to take the inode lock.  Use the lock, and fail the call to change nothing.
-            await self._cache.sizes.use_inode_lock(ino, own.state)
-            raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
-        found = self._cache.known(ino)
-        async with self._cache.sizes.changing(ino, size or 0):
-            inode, concerns_others = await self._set_attributes(ino, new, size, request)
-            generation = self._client.generation(ino)
-            entry = attributes_of(inode, 0)
-            # A truncate has already recorded its size, and the lock may have moved since.
-            found.replied(inode, size is None)
-            if size:
-                await self._cache.growth.announce({ino: found})
-            if concerns_others:
-                with suppress(ScoutfsError, OSError, trio.Cancelled):  # the change is made
-                    # This reply must not undo what the notice of a later change has delivered in the meantime.
-                    inode = await self._cache.owners.report(ino)
-                    generation = self._client.generation(ino)
-                    entry = attributes_of(inode, 0)
-                    found.replied(inode, True)
-        if inode.is_regular:
-            if size is None and found.opens and not found.size_state().is_exact():
-                # Kernel-caches §6, rule 6.  The kernel applies this reply late, and the file may have grown by then.
-                # So a probe shrinks the size first, and the reply changes nothing.
-                with suppress(ScoutfsError, trio.Cancelled):  # the change is made
-                    await self._cache.sizes.use_inode_lock(ino)
-            entry.st_size = await self._cache.sizes.set(ino, request.pid, True)
-            # This reply overwrites any newer mode that a probe has delivered in the meantime.
-            found.size_state().access_seen((inode.mode, inode.uid, inode.gid, inode.nlink), found.opens > 0)
-        entry.attr_timeout = self._cache.setattr_timeout(ino, generation)
-        return entry
+    def setattr(self, ino: int, new: NewAttributes, size: int | None, request: Request) -> Soon[Entry]:
+        return self._replies.setattr(ino, size, request, partial(self._set_attributes, ino, new, size, request))
 
-    async def _set_attributes(
+    def _set_attributes(
         self, ino: int, new: NewAttributes, size: int | None, request: Request
-    ) -> tuple[InodeItem, bool]:
+    ) -> Soon[tuple[InodeItem, bool]]:
         """Return the changed inode, and True if the other nodes need a notice; see `kernel_cache.owners`."""
+        if size is not None:
+            return self._truncate(ino, new, size, request)
+        if new == NO_ATTRIBUTES:
+            return self._change_nothing(ino, request)
+        if new.mtime is not None and self._cache.pages.is_mappable(ino):
+            # The write-back of a mapping's dirty pages would overwrite the new mtime.
+            return after(self._cache.pages.drop(ino), self._change, ino, new, request)
+        return self._change(ino, new, request)
+
+    def _change(self, ino: int, new: NewAttributes, request: Request) -> tuple[InodeItem, bool]:
+        """Change attributes other than the size, and return the result of `_set_attributes`.  Raises Wait."""
+        run = self._client.try_run
+        changed: tuple[InodeItem, bool]
+        try:
+            changed = run(self._as_permitted(ino, new, request))
+        except NotPermitted:
+            if not new.is_touch:
+                raise
+            self._check_touch(ino, request)
+            changed = run(set_attributes_and_compare, ino, new, self._attribute_setter(ino, new, request))[0], False
+        if new.atime is not None:
+            self.runner.access_times.forget(ino, new.atime)
+        return changed
+
+    async def _truncate(self, ino: int, new: NewAttributes, size: int, request: Request) -> tuple[InodeItem, bool]:
+        if request.flags and await self._undoes_failed_write(ino, size, request.pid):
+            return await self._replies.truncate_skipped(ino, size), False
         concerns_others = False
 
         async def change(through: Executor) -> InodeItem:
             nonlocal concerns_others
             changed: InodeItem
-            if _changes_owner(new):
-                caller, capability = chowner(request, new.gid), _CHOWN
-            else:
-                caller, capability = chowner(request, self._cache.known(ino).permissions()[2]), _FOWNER
-            operation = set_attributes_and_compare
-            try:
-                changed, concerns_others = await _as_owner(
-                    request, capability, through.run, operation, ino, new, caller
-                )
-            except NotPermitted:
-                if not new.is_touch or size is not None:
-                    raise
-                await self._check_touch(ino, request)
-                changed, _ = await through.run(operation, ino, new, caller)
-            if new.atime is not None:
-                self.runner.access_times.forget(ino, new.atime)
+            changed, concerns_others = await through.run(self._as_permitted(ino, new, request))
             return changed
 
-        if size is not None and request.flags and await self._undoes_failed_write(ino, size, request.pid):
-            # The kernel has not raised its size for the parts of the write that succeeded.
-            self._cache.known(ino).size_state().attributes_answered(size)
-            inode = await self.inode(ino)
-            self._cache.known(ino).size_state().seen(inode.size)
-            if inode.size != size:
-                # Correct the kernel's size, so that a program which did ask for this truncate succeeds if it retries.
-                await self._cache.sizes.prepare(ino, Need.SET)
-                raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
-        elif size is not None:
-            and_then = None if new == NO_ATTRIBUTES else change
-            inode = await self.runner.truncate(ino, size, writer(request), request.pid, and_then)
-            if not size:  # Linux sends O_TRUNC in this form, after an OPEN without the flag
-                self.runner.access_times.forget(ino)
-        elif new == NO_ATTRIBUTES:
-            inode = await self._change_nothing(ino, change, request)
-        else:
-            if self._has_stored_pages(ino, new):
-                await self._cache.pages.drop(ino)
-            inode = await change(self._client)
+        inode = await self.runner.truncate(
+            ino, size, writer(request), request.pid, None if new == NO_ATTRIBUTES else change
+        )
+        if new.atime is not None:
+            self.runner.access_times.forget(ino, new.atime)
+        if not size:  # Linux sends O_TRUNC in this form, after an OPEN without the flag
+            self.runner.access_times.forget(ino)
         return inode, concerns_others
 
-    async def _check_touch(self, ino: int, request: Request) -> None:
+    def _as_permitted(
+        self, ino: int, new: NewAttributes, request: Request
+    ) -> Callable[[WriteBatch], tuple[InodeItem, bool]]:
+        """Return the operation that sets attributes if the caller may do so; see `_as_owner`."""
+        arguments = ino, new, self._attribute_setter(ino, new, request)
+        capability = _CHOWN if _changes_owner(new) else _FOWNER
+        return partial(_as_owner, request, capability, set_attributes_and_compare, arguments)
+
+    def _attribute_setter(self, ino: int, new: NewAttributes, request: Request) -> Caller:
+        return chowner(request, new.gid if _changes_owner(new) else self._cache.known(ino).permissions()[2])
+
+    def _check_touch(self, ino: int, request: Request) -> None:
         """Raise PermissionError if a caller who is not the owner is known to lack the permission to write."""
         caller = proven_caller(request)
         if caller is None or may_override(request, Capability.DAC_OVERRIDE):
             return
-        if not await self._client.ask(read_lock(ino), permits, await self.inode(ino), Access.WRITE, caller, self._acl):
+        if not self._client.try_ask(read_lock(ino), permits, self._replies.inode(ino), Access.WRITE, caller, self._acl):
             raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
 
     async def _undoes_failed_write(self, ino: int, size: int, pid: int) -> bool:
@@ -239,13 +215,7 @@ class ReadWriteFiles(FileLookup):
             return is_cached_size or not call or may_submit_io(call)
         return found.shared > 0
 
-    def _has_stored_pages(self, ino: int, new: NewAttributes) -> bool:
-        """Return True if mappings may have dirty pages whose write-back would overwrite a new mtime."""
-        return new.mtime is not None and self._cache.known(ino).mappable_handles > 0
-
-    async def _change_nothing(
-        self, ino: int, change: Callable[[Executor], Awaitable[InodeItem]], request: Request
-    ) -> InodeItem:
+    async def _change_nothing(self, ino: int, request: Request) -> tuple[InodeItem, bool]:
         """Handle a SETATTR without new attributes: clear the set-id bits and capabilities, and update the ctime.
 
         This is what chown(2) does without an owner and a group, and only the owner may call it.  But the kernel sends
@@ -253,157 +223,130 @@ class ReadWriteFiles(FileLookup):
         the page cache before the WRITE is sent, and the program must have lost its privileges by then.
         """
         if self._cache.known(ino).writers and await in_own_thread(partial(may_write, request.pid, ino)):
-            return await self._client.run(prepare_write, ino, changer(request))
-        return await change(self._client)
+            return await self._client.run(prepare_write, ino, changer(request)), False
+        changed: tuple[InodeItem, bool] = await settled(call(self._change, ino, NO_ATTRIBUTES, request))
+        return changed
 
-    async def mknod(self, dir_ino: int, name: bytes, mode: int, device: int, request: Request) -> Entry:
-        return self._created(dir_ino, name, await self._make(dir_ino, name, mode, device, request), request.pid)
+    def mknod(self, dir_ino: int, name: bytes, mode: int, device: int, request: Request) -> Entry:
+        return self._replies.made(dir_ino, name, self._make(dir_ino, name, mode, device, request), request.pid)
 
-    async def _make(self, dir_ino: int, name: bytes, mode: int, device: int, request: Request) -> InodeItem:
-        ino = await self._new_ino(dir_ino, S_ISDIR(mode), request, name)
-        return await self._client.run(
+    def _make(self, dir_ino: int, name: bytes, mode: int, device: int, request: Request) -> InodeItem:
+        ino = self._new_ino(dir_ino, S_ISDIR(mode), request, name)
+        return self._client.try_run(
             create, dir_ino, name, ino, mode, creator(request), request.umask, device, self._acl
         )
 
-    async def _new_ino(self, dir_ino: int, is_directory: bool, request: Request, name: bytes = b"") -> int:
-        """Allocate the number for a new inode in a directory; see `ino_pools`."""
+    def _new_ino(self, dir_ino: int, is_directory: bool, request: Request, name: bytes) -> int:
+        """Return the number for a request's new inode in a directory; see `ino_pools`."""
         client = self._client
-        project = 0
-        if client.quotas.ledger.has_projects:
-            # Read it under the write lock, which the creation needs anyway.
-            directory = await client.run(WriteBatch.open, dir_ino)
-            project = directory.proj if client.quotas.ledger.of_project(directory.proj) else 0
-        return await client.new_ino(is_directory, dir_ino, project, request.uid, request.pid, name)
+        if not request.new_ino:
+            project = 0
+            if client.quotas.ledger.has_projects:
+                # Read it under the write lock, which the creation needs anyway.
+                directory = client.try_run(WriteBatch.open, dir_ino)
+                project = directory.proj if client.quotas.ledger.of_project(directory.proj) else 0
+            request.new_ino = client.try_new_ino(is_directory, dir_ino, project, request.uid, request.pid, name)
+        return request.new_ino
 
-    def mkdir(self, dir_ino: int, name: bytes, mode: int, request: Request) -> Awaitable[Entry]:
+    def mkdir(self, dir_ino: int, name: bytes, mode: int, request: Request) -> Entry:
         return self.mknod(dir_ino, name, S_IFDIR | mode & _PERMISSIONS, 0, request)
 
-    async def symlink(self, dir_ino: int, name: bytes, target: bytes, request: Request) -> Entry:
-        ino = await self._new_ino(dir_ino, False, request)
-        inode = await self._client.run(symlink, dir_ino, name, ino, target, creator(request))
-        return self._created(dir_ino, name, inode, request.pid)
+    def symlink(self, dir_ino: int, name: bytes, target: bytes, request: Request) -> Entry:
+        ino = self._new_ino(dir_ino, False, request, b"")
+        inode = self._client.try_run(symlink, dir_ino, name, ino, target, creator(request))
+        return self._replies.made(dir_ino, name, inode, request.pid)
 
-    async def link(self, ino: int, dir_ino: int, name: bytes, request: Request) -> Entry:
-        self._cache.known(ino).inode_lock_seen()
-        if self.runner.lost_changes.has_names:
-            await before_link(self._client, self.runner.lost_changes, ino)
-        inode = await self._client.run(link, ino, dir_ino, name, revive=ino in self.runner.linkable)
+    def link(self, ino: int, dir_ino: int, name: bytes, request: Request) -> Soon[Entry]:
+        self._replies.before_link(ino)
+        lost = self.runner.lost_changes
+        step = before_link(self._client, lost, ino) if lost.has_names else None
+        return after(step, self._link, ino, dir_ino, name, request.pid)
+
+    def _link(self, ino: int, dir_ino: int, name: bytes, pid: int) -> Awaitable[Entry]:
+        inode = self._client.try_run(link, ino, dir_ino, name, revive=ino in self.runner.linkable)
         self.runner.linkable.discard(ino)
-        generation = self._client.generation(dir_ino)
-        entry = self._entry(inode, dir_ino, 0.0)
-        try:
-            if self._cache.known(ino).lacks_access():
-                with suppress(ScoutfsError, trio.Cancelled):  # the link is made
-                    await self._cache.sizes.use_inode_lock(ino)
-            await self._of_old_inode(entry, inode, request)
-        except BaseException:
-            self._cache.forget(ino, 1)
-            self._cache.named_unnoticed(dir_ino, name)
-            raise
-        self._cache.dentries.remove(dir_ino, name)
-        entry.entry_timeout = self._cache.name_timeout(dir_ino, name, ino, request.pid, generation)
-        return entry
+        return self._replies.link(dir_ino, name, inode, pid)
 
-    async def _of_old_inode(self, entry: Entry, inode: InodeItem, request: Request) -> None:
-        """Complete the reply to a LINK or CREATE of an existing inode.
+    def unlink(self, dir_ino: int, name: bytes, request: Request) -> None:
+        inode = self._client.try_run(partial(_as_owner, request, _FOWNER, unlink, (dir_ino, name)))
+        self._replies.unlink(dir_ino, name, self._unlinked(inode))
 
-        The kernel applies such a reply even after an invalidation.  The reply therefore gets timeouts of zero, and a
-        size that is safe for the kernel to apply.
-        """
-        entry.attr_timeout = 0
-        entry.entry_timeout = 0
-        if inode.is_regular:
-            entry.st_size = await self._cache.sizes.set(inode.ino, request.pid, False)
-        self._cache.directories.outdate(inode.ino)
+    def rmdir(self, dir_ino: int, name: bytes, request: Request) -> None:
+        inode = self._client.try_run(partial(_as_owner, request, _FOWNER, rmdir, (dir_ino, name)))
+        self._replies.unlink(dir_ino, name, self._unlinked(inode))
 
-    async def unlink(self, dir_ino: int, name: bytes, request: Request) -> None:
-        self._unlinked(await _as_owner(request, _FOWNER, self._client.run, unlink, dir_ino, name))
-        self._cache.dentries.unlinked(dir_ino, name)
-
-    async def rmdir(self, dir_ino: int, name: bytes, request: Request) -> None:
-        self._unlinked(await _as_owner(request, _FOWNER, self._client.run, rmdir, dir_ino, name))
-        self._cache.dentries.unlinked(dir_ino, name)
-
-    async def rename(self, names: Names, flags: int, request: Request) -> None:
-        is_exchange = flags != 0 and flags & RenameFlag.EXCHANGE != 0
+    def rename(self, names: Names, flags: int, request: Request) -> Awaitable[None] | None:
         moves = [names]
-        whiteout = None
-        if is_exchange:
+        if flags and flags & RenameFlag.EXCHANGE:
             moves.append(Names(names.new_dir, names.new_name, names.old_dir, names.old_name))
-        if flags and flags & RenameFlag.WHITEOUT:
-            whiteout = Whiteout(await self._new_ino(names.old_dir, False, request), creator(request), self._acl)
-        if self.runner.lost_changes.has_names:
-            for move in moves:
-                await before_rename(self._client, self.runner.lost_changes, move.old_dir, move.old_name)
-        moving = {names[:2], names[2:]}
-        self._cache.dentries.moving.update(moving)
-        try:
-            self._unlinked(await _as_owner(request, _FOWNER, self._client.rename, names, flags, whiteout))
-        finally:
-            self._cache.dentries.moving.difference_update(moving)
-        self._cache.renamed(moves, request.pid)
-        if directories := self._cache.directory_names.renamed(names[:2], names[2:], is_exchange=is_exchange):
-            # The kernel moves the dentries only after the reply.
-            self._cache.dentries.moving.update(moving)
-            await self._cache.moved_directories.report(directories)
-            self._cache.dentries.moving.difference_update(moving)
+        step = self._keep_losses(moves) if self.runner.lost_changes.has_names else None
+        return after(step, self._rename, moves, flags, request)
 
-    async def setxattr(self, ino: int, name: bytes, value: bytes, flags: int, request: Request) -> None:
+    async def _keep_losses(self, moves: list[Names]) -> None:
+        for move in moves:
+            await before_rename(self._client, self.runner.lost_changes, move.old_dir, move.old_name)
+
+    def _rename(self, moves: list[Names], flags: int, request: Request) -> Awaitable[None] | None:
+        whiteout = None
+        if flags and flags & RenameFlag.WHITEOUT:
+            whiteout = Whiteout(self._new_ino(moves[0].old_dir, False, request, b""), creator(request), self._acl)
+
+        def operation(batch: WriteBatch, kinship: Kinship | None = None) -> InodeItem | None:
+            return _as_owner(request, _FOWNER, partial(rename, whiteout=whiteout), (moves[0], flags, kinship), batch)
+
+        def renamed(replaced: InodeItem | None) -> Awaitable[None] | None:
+            return self._replies.rename(moves, self._unlinked(replaced), request.pid)
+
+        try:
+            replaced = self._client.try_run(operation)
+        except KinshipNeeded:
+            return then(self._client.move_directory(moves[0], operation), renamed)
+        return renamed(replaced)
+
+    def setxattr(self, ino: int, name: bytes, value: bytes, flags: int, request: Request) -> None:
         self._check_attribute(name)
         caller = attribute_changer(request, name)
         create, replace = bool(flags & os.XATTR_CREATE), bool(flags & os.XATTR_REPLACE)
-        await self._client.run(set_attribute, ino, name, value, caller, create=create, replace=replace)
+        self._client.try_run(set_attribute, ino, name, value, caller, create=create, replace=replace)
 
-    async def removexattr(self, ino: int, name: bytes, request: Request) -> None:
+    def removexattr(self, ino: int, name: bytes, request: Request) -> None:
         self._check_attribute(name)
-        await self._client.run(remove_attribute, ino, name, attribute_changer(request, name))
+        self._client.try_run(remove_attribute, ino, name, attribute_changer(request, name))
 
-    async def create(
-        self, dir_ino: int, name: bytes, mode: int, flags: int, request: Request
-    ) -> tuple[ReadWriteOpenFile, OpenReply, Entry]:
+    def create(self, dir_ino: int, name: bytes, mode: int, flags: int, request: Request) -> Soon[_Created]:
         """Create and open a regular file.  Without O_EXCL, open the existing file if the name is already taken."""
-        gone = None
-        while True:
-            try:
-                inode = await self._make(dir_ino, name, S_IFREG | mode & _PERMISSIONS, 0, request)
-            except Exists:
-                # Another node has created the file since the kernel looked the name up.
-                if flags & os.O_EXCL:
-                    raise
-            else:
-                entry = self._created(dir_ino, name, inode, request.pid)
-                self._cache.created(inode.ino)
-                file, info = self._opened(inode, flags, request, True)
-                return file, info, entry
-            entry = await self.lookup(dir_ino, name, request)
-            if entry.st_ino:
-                break
-            # The other node has already removed the file again, unless the entry points to a missing inode.
-            ino = await self._client.ask(read_lock(dir_ino), entry_ino, dir_ino, name)
-            if ino is not None and ino == gone:
-                raise DamagedItem(f"directory {dir_ino} has an entry for inode {ino}, which does not exist")
-            gone = ino
         try:
-            ino = entry.st_ino
-            await self._check_open(await self.inode(ino), flags, request)
-            await self._staging.check_open(await self.inode(ino), flags, request.pid)
-            if flags & os.O_TRUNC:
-                await self.runner.truncate(ino, 0, writer(request), request.pid)
-            inode = await self.inode(ino)
-            _check_retention(inode, flags, request)
-            if self._cache.known(ino).opens or (self._cache.known(ino).has_pages and flags & os.O_RDWR):
-                # The file is in use here under another name, and this reply would change the kernel's size without the
-                # inode lock.  ESTALE makes the kernel retry with a LOOKUP and an OPEN.
-                raise Stale(f"inode {ino} already exists")
-            self._cache.known(ino).replied(inode, True)
-            await self._of_old_inode(entry, inode, request)
-        except BaseException:
-            self._cache.forget(entry.st_ino, 1)
-            raise
-        file, info = self._opened(inode, flags, request, flags & os.O_TRUNC != 0)
-        return file, info, entry
+            inode = self._make(dir_ino, name, S_IFREG | mode & _PERMISSIONS, 0, request)
+        except Exists:
+            # Another node has created the file since the kernel looked the name up.
+            if flags & os.O_EXCL:
+                raise
+        else:
+            return self._created(self._replies.made(dir_ino, name, inode, request.pid), inode, flags, request)
+        client = self._client
+        ino = client.try_ask(read_lock(dir_ino), entry_ino, dir_ino, name)
+        assert ino is not None, "no lock has moved since the operation found the name"
+        existing = client.try_ask(read_lock(ino), read_recounted_inode, ino, client.fmt_vers)
+        if existing is None:
+            raise DamagedItem(f"directory {dir_ino} has an entry for inode {ino}, which does not exist")
+        self._check_open(existing, flags, request)
+        return self._open_existing(self._replies.lookup(dir_ino, name, existing, request), existing, flags, request)
 
-    async def _check_open(self, inode: InodeItem, flags: int, request: Request) -> None:
+    async def _open_existing(self, looked_up: Soon[Entry], inode: InodeItem, flags: int, request: Request) -> _Created:
+        async def prepare() -> InodeItem:
+            await self._staging.check_open(inode, flags, request.pid)
+            if flags & os.O_TRUNC:
+                await self.runner.truncate(inode.ino, 0, writer(request), request.pid)
+            latest = await self.inode(inode.ino)
+            _check_retention(latest, flags, request)
+            return latest
+
+        entry = await settled(looked_up)
+        latest = await self._replies.create_existing(entry, prepare, flags, request.pid)
+        file = ReadWriteOpenFile(self.runner, latest, flags, request, self._needs_flush, flags & os.O_TRUNC != 0)
+        return file, file.kernel.reply(), entry
+
+    def _check_open(self, inode: InodeItem, flags: int, request: Request) -> None:
         """Check that the caller of a CREATE may open an existing file.  The kernel assumes a new file, and skips this.
 
         ESTALE makes the kernel walk the path again and check for itself, but it retries only once.  So ESTALE is
@@ -414,87 +357,81 @@ class ReadWriteFiles(FileLookup):
         want = _ACCESS[flags & os.O_ACCMODE] | (Access.WRITE if flags & os.O_TRUNC else 0)
         caller = known_caller(request)
         if inode.is_regular and (inode.uid == request.uid or proven_caller(request) is not None):
-            if await self._client.ask(read_lock(inode.ino), permits, inode, want, caller):
+            if self._client.try_ask(read_lock(inode.ino), permits, inode, want, caller):
                 return
             if not any(may_override(request, each) for each in (Capability.DAC_OVERRIDE, Capability.DAC_READ_SEARCH)):
                 raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
         raise Stale(f"inode {inode.ino} already exists")
 
-    async def tmpfile(
-        self, dir_ino: int, name: bytes, mode: int, flags: int, request: Request
-    ) -> tuple[ReadWriteOpenFile, OpenReply, Entry]:
+    def tmpfile(self, dir_ino: int, name: bytes, mode: int, flags: int, request: Request) -> _Created:
         """Create and open an orphan inode for O_TMPFILE (spec 05 §6).  `name` is ignored."""
-        ino = await self._new_ino(dir_ino, False, request)
-        inode = await self._client.run(create_unlinked, dir_ino, ino, mode, creator(request), request.umask, self._acl)
-        entry = self._entry(inode, dir_ino, 0.0)
-        entry.entry_timeout = _NAMELESS_TIMEOUT
-        self._cache.created(ino)
+        ino = self._new_ino(dir_ino, False, request, b"")
+        inode = self._client.try_run(create_unlinked, dir_ino, ino, mode, creator(request), request.umask, self._acl)
         if not flags & os.O_EXCL:
             self.runner.linkable.add(ino)
-        file, info = self._opened(inode, flags, request, True)
-        return file, info, entry
+        return self._created(self._replies.made(dir_ino, None, inode, request.pid), inode, flags, request)
 
-    async def open(self, ino: int, flags: int, request: Request) -> tuple[OpenedFile, OpenReply]:
+    def _created(self, entry: Entry, inode: InodeItem, flags: int, request: Request) -> _Created:
+        file = ReadWriteOpenFile(self.runner, inode, flags, request, self._needs_flush, True)
+        return file, file.kernel.reply(), entry
+
+    def open(self, ino: int, flags: int, request: Request) -> Soon[_Opened]:
         """Open a regular file, after giving the kernel its current size; return the handle and the reply flags."""
-        pages = self._cache.pages
-        own = self._cache.own_calls.of(request)
-        if own.purpose is Purpose.WRITE_BACK:
-            handle = WriteBackHandle(self._latest(own).ino, pages.bulk.opened(own.state))
+        handle = self._replies.write_back_handle(request)
+        if handle is not None:
             # A FLUSH would consume a pending write-back error, which belongs to the program.
             return handle, OpenReply(False, True, True)
-        if ino in pages.discarding:
-            for dropped in list(pages.discarding[ino]):
-                await dropped.wait()
-        inode = await self.inode(ino)
+        return after(self._replies.before_open(ino), self._open, ino, flags, request)
+
+    def _open(self, ino: int, flags: int, request: Request) -> Soon[_Opened]:
+        inode = self._replies.inode(ino)
         _check_retention(inode, flags, request)
-        if inode.offline_blocks:
-            try:
-                await self._staging.check_open(inode, flags, request.pid)
-            except OfflineError:
-                self.runner.access_times.refused(request.uid)
-                raise
-            inode = await self.inode(ino)  # the check may have waited
-        if inode.offline_blocks and flags & os.O_APPEND and flags & os.O_ACCMODE and not flags & os.O_NONBLOCK:
-            # The append would wait for the data while holding the inode lock.  Wait now, while no kernel lock is held.
-            inode = await self._staging.once_staged(Waits.WRITE, KernelLocks(request.pid), partial(self._online, ino))
         if not inode.is_regular:
             raise IsADirectory(f"inode {ino} is a directory") if inode.is_directory else WrongType("not regular")
-        found = self._cache.known(ino)
-        size = found.size_state()
-        size.seen(inode.size)
-        size.thread_seen(request.pid)
-        if not size.is_exact():
-            # Count the file as open during the wait, so that it receives announcements from other nodes.
-            self._cache.opened(ino, 0, inode)
-            try:
-                await self._cache.sizes.give(inode)
-            finally:
-                self._cache.closed(ino)
-        if found.has_pages and found.is_unread(inode):
-            await self.runner.access_times.watch_reads(inode, flags)
-        becomes_mappable = flags & os.O_ACCMODE == os.O_RDWR and not found.mappable_handles and found.has_pages
-        file, info = self._opened(inode, flags, request, False)
-        if not becomes_mappable:
-            return file, info
+        if inode.offline_blocks:
+            return then(self._before_offline_open(inode, flags, request), partial(self._give_size, flags, request))
+        return self._give_size(flags, request, inode)
+
+    async def _before_offline_open(self, inode: InodeItem, flags: int, request: Request) -> InodeItem:
+        """Refuse the open of an offline file or wait for its data, if either is needed; return its inode after that."""
+        ino = inode.ino
         try:
-            # Cached pages would only slow down a handle that bypasses them.
-            if file.direct_io or flags & os.O_DIRECT or not self.runner.backed.may_become_writable(ino):
-                await pages.drop(ino)
-            else:
-                pages.will_cache(ino)
+            await self._staging.check_open(inode, flags, request.pid)
+        except OfflineError:
+            self.runner.access_times.refused(request.uid)
+            raise
+        inode = await self.inode(ino)  # the check may have waited
+        if inode.offline_blocks and flags & os.O_APPEND and flags & os.O_ACCMODE and not flags & os.O_NONBLOCK:
+            # The append would wait for the data while holding the inode lock.  Wait now, while no kernel lock is held.
+            return await self._staging.once_staged(Waits.WRITE, KernelLocks(request.pid), partial(self._online, ino))
+        return inode
+
+    def _give_size(self, flags: int, request: Request, inode: InodeItem) -> Soon[_Opened]:
+        return after(self._replies.open(inode, request.pid), self._watch_reads, inode, flags, request)
+
+    def _watch_reads(self, inode: InodeItem, flags: int, request: Request) -> Soon[_Opened]:
+        return after(self.runner.access_times.watch_reads(inode, flags), self._hand_out, inode, flags, request)
+
+    def _hand_out(self, inode: InodeItem, flags: int, request: Request) -> Soon[_Opened]:
+        file = ReadWriteOpenFile(self.runner, inode, flags, request, self._needs_flush, False)
+        return self._expose_pages(file) if file.kernel.exposes_pages else (file, file.kernel.reply())
+
+    async def _expose_pages(self, file: ReadWriteOpenFile) -> _Opened:
+        try:
+            await file.kernel.expose_pages(self.runner.backed.may_become_writable)
         except BaseException:
             file.close()
             raise
-        return file, info
+        return file, file.kernel.reply()
 
-    async def opendir(self, ino: int, request: Request) -> OpenDirectory:
+    def opendir(self, ino: int, request: Request) -> OpenDirectory:
         if not request.flags & os.O_NOATIME:
-            self.runner.access_times.used(await self.inode(ino))
-        return await FileLookup.opendir(self, ino, request)
+            self.runner.access_times.used(self._replies.inode(ino))
+        return FileLookup.opendir(self, ino, request)
 
-    async def readlink(self, ino: int, request: Request) -> bytes:
-        self.runner.access_times.followed(await self.inode(ino))
-        return await FileLookup.readlink(self, ino, request)
+    def readlink(self, ino: int, request: Request) -> bytes:
+        self.runner.access_times.followed(self._replies.inode(ino))
+        return FileLookup.readlink(self, ino, request)
 
     async def _online(self, ino: int) -> InodeItem:
         """Return an inode, or raise OfflineError if a write to it would have to wait for staging."""
@@ -519,23 +456,18 @@ class ReadWriteFiles(FileLookup):
             raise Unsupported(f"flags {mode:#x} of fallocate")
         if request.flags & os.O_DSYNC:
             await self.report_loss(ino, request)
-        size = self._cache.known(ino).size_state()
-        is_done = False
-        async with self._cache.sizes.changing(ino):
-            while not is_done:
-                # Allocate first: a call that fails for lack of space or quota must not have destroyed data.
-                if kind != _PUNCH_HOLE:
-                    step = Allocating(self.runner, ino, offset, end, changer(request), taken, keep_size=keep_size).run
-                    await self._staging.once_staged(Waits.CHANGE_SIZE, KernelLocks(request.pid, inode=True), step, ino)
-                if kind:
-                    await Zeroing(self.runner, ino, offset, end, request, keep_blocks=kind == _ZERO_RANGE).run()
-                if request.flags & os.O_DSYNC:
-                    await self._client.fsync(ino)
-                # Kernel-caches §6, rule 7.  The kernel would clear its pages between its old size and `end`.
-                if not keep_size and not await self._cache.sizes.prepare(ino, Need.SET):
-                    raise InterruptedError(errno.EINTR, os.strerror(errno.EINTR))
-                # Rule 30.  The kernel will raise its size to `end`, so repeat if another node has truncated the file.
-                is_done = keep_size or size.size >= end
+
+        async def change() -> None:
+            # Allocate first: a call that fails for lack of space or quota must not have destroyed data.
+            if kind != _PUNCH_HOLE:
+                step = Allocating(self.runner, ino, offset, end, changer(request), taken, keep_size=keep_size).run
+                await self._staging.once_staged(Waits.CHANGE_SIZE, KernelLocks(request.pid, inode=True), step, ino)
+            if kind:
+                await Zeroing(self.runner, ino, offset, end, request, keep_blocks=kind == _ZERO_RANGE).run()
+            if request.flags & os.O_DSYNC:
+                await self._client.fsync(ino)
+
+        await self._replies.fallocate(ino, None if keep_size else end, change)
         if kind:
             self._cache.pages.will_clear(ino, offset, end, request.pid)
 
@@ -567,27 +499,11 @@ class ReadWriteFiles(FileLookup):
         """Raise ChangesLost if this sync must report changes that a fence discarded; see `loss_reports.report_loss`."""
         await self.runner.report_loss(ino, request.pid)
 
-    def _opened(
-        self, inode: InodeItem, flags: int, request: Request, is_new: bool
-    ) -> tuple[ReadWriteOpenFile, OpenReply]:
-        file = ReadWriteOpenFile(self.runner, inode.ino, flags, request, inode, self._needs_flush, is_new)
-        # The reply always sets keep_cache: the kernel's own invalidation would block on pages that wait for staging.
-        return file, OpenReply(file.direct_io, True, not file.flushes)
-
-    def _created(self, dir_ino: int, name: bytes, inode: InodeItem, pid: int) -> Entry:
-        """Return the reply for an inode that was just created under `name`."""
-        if inode.is_directory:
-            self._cache.directory_names.add(dir_ino, name, inode.ino)
-        self._cache.dentries.remove(dir_ino, name)
-        self._cache.notifier.created(inode.ino)
-        return self._entry(inode, dir_ino, self._cache.name_timeout(dir_ino, name, inode.ino, pid))
-
-    def _unlinked(self, inode: InodeItem | None) -> None:
+    def _unlinked(self, inode: InodeItem | None) -> InodeItem | None:
+        """Return an inode that has lost a link, or None, after telling the pools if that was its last."""
         if inode is not None and not inode.nlink:
             self._client.ino_pools.removed(inode.ino)
-            self._cache.may_be_unlinked(inode.ino)
-            if inode.is_directory:
-                self._cache.removed_directories.report_soon(inode.ino)
+        return inode
 
 
 def _check_retention(inode: InodeItem, flags: int, request: Request) -> None:
@@ -601,8 +517,12 @@ def _check_retention(inode: InodeItem, flags: int, request: Request) -> None:
         raise NotPermitted(f"inode {inode.ino} is retained")
 
 
-async def _as_owner(
-    request: Request, capability: Capability, run: Callable[..., Awaitable[Result]], *arguments: object
+def _as_owner(
+    request: Request,
+    capability: Capability,
+    operation: Callable[..., Result],
+    arguments: tuple[object, ...],
+    batch: WriteBatch,
 ) -> Result:
     """Run an operation that the kernel has permitted because the caller is the owner or has `capability`.
 
@@ -611,14 +531,15 @@ async def _as_owner(
     """
     if request.uid:
         try:
-            return await run(*arguments, request.uid)
+            return operation(batch, *arguments, request.uid)
         except NotPermitted:
             if not may_override(request, capability):
                 raise
         except QuotaExceeded:
             if not has_capability(request, capability):
                 raise
-    return await run(*arguments)
+        batch.restart()
+    return operation(batch, *arguments)
 
 
 def _changes_owner(new: NewAttributes) -> bool:

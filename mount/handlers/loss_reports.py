@@ -7,10 +7,11 @@ import errno
 from functools import partial
 
 from scoutfs.client.volume.volume_client import VolumeClient
+from scoutfs.files.namespace.directory import entry_ino
+from scoutfs.files.store import read_lock
 from scoutfs.host.event_loop import next_turn
 from scoutfs.mount.callers.processes import lineage
 from scoutfs.mount.callers.threads import ignores_sync_errors, in_own_thread, is_untraceable, system_call
-from scoutfs.mount.handlers.lookup import entry_ino, read_lock
 from scoutfs.mount.handlers.lost_changes import VOLUME, LostChanges
 from scoutfs.mount.handlers.scans import find_links
 

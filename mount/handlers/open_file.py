@@ -7,9 +7,10 @@ import errno
 import os
 from collections.abc import Awaitable, Callable
 from functools import partial
-from os import O_ACCMODE, O_APPEND, O_RDONLY, O_RDWR, O_WRONLY
+from os import O_APPEND
 
 from scoutfs.client.volume.held_locks import HeldLock
+from scoutfs.client.volume.retry import Soon
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.data.extent_map import KnownExtents, Piece, read_map
 from scoutfs.files.data.extents import check_online
@@ -28,11 +29,8 @@ from scoutfs.mount.handlers.backed_pages import Unprepared
 from scoutfs.mount.handlers.runner import OperationRunner
 from scoutfs.mount.handlers.scans import ask_in_steps
 from scoutfs.mount.handlers.staging_waiters import KernelLocks, Waits
-from scoutfs.mount.handlers.write import Write, whole_blocks
-from scoutfs.mount.kernel_cache.inode_state import CACHES, CHANGES, MAPS
-
-CACHED_OFFLINE_MAX = 1024
-"""Number of offline blocks up to which an O_RDWR handle uses the page cache.  It is cheap to recall so few."""
+from scoutfs.mount.handlers.write import Write
+from scoutfs.mount.kernel_cache.handles import KernelHandle, whole_blocks
 
 
 class ReadWriteOpenFile:
@@ -40,75 +38,33 @@ class ReadWriteOpenFile:
 
     flags: flags of open(2)
     request: the request that opens the file
-    needs_flush: the kernel should report every close(2), because closing releases POSIX locks
-    is_new: the request has created the file
-
-    With FUSE's `direct_io` flag, the kernel passes each read(2) and write(2) on unchanged, and caches pages only for
-    mappings.  The flag is set in four cases:
-
-    * O_APPEND, because only the holder of the cluster lock knows where the file ends.  The exception is a handle that
-      also allows reading, on a kernel that cannot map `direct_io` handles.
-    * O_WRONLY, because the page cache may split one write into several requests, and a crash may lose some of them.
-    * O_RDWR, if much of the file is offline.  A mapping could store to a cached page, and its write-back needs the
-      whole file, so a cached read would have to recall all of it.
-    * The kernel's size is wrong and cannot be corrected, because a probe finds no path to the mount.
-
-    If the file may be mapped through a cached handle, even an O_WRONLY handle uses the page cache, so that both see the
-    same pages.  Otherwise each direct write has to invalidate the pages that it makes stale (`StaleRanges`).
-
-    The O_RDWR handles of a file are either all direct or all cached, following the first one.  Mapping a direct handle
-    drops all pages, including one into which a cached writer has just copied its data.
+    needs_flush: see `KernelHandle`
+    is_new: the request has created or emptied the file
     """
 
     def __init__(
         self,
         runner: OperationRunner,
-        ino: int,
+        inode: InodeItem,
         flags: int,
         request: Request,
-        inode: InodeItem | None = None,
         needs_flush: bool = False,
         is_new: bool = False,
     ) -> None:
         self._runner = runner
         self._cache = runner.cache
-        self.ino = ino
+        self.ino = inode.ino
         self.flags = flags
-        access = flags & O_ACCMODE
-        found = self._cache.known(ino)
-        size = found.size_state()
-        maps_direct_io = self._cache.maps_direct_io
-        if access == O_WRONLY:
-            self.direct_io = flags & O_APPEND != 0 or not (found.mappable_handles and found.cached_writers)
-        elif access == O_RDWR and maps_direct_io and not found.cached_writers:
-            is_mostly_offline = inode is not None and inode.offline_blocks > CACHED_OFFLINE_MAX
-            self.direct_io = flags & O_APPEND != 0 or found.mappable_handles > 0 or is_mostly_offline
-        else:
-            self.direct_io = False
-        self.direct_io |= size.is_unreachable and not size.is_expected()
-        self.may_be_mapped = access == O_RDWR and (maps_direct_io or not self.direct_io)
-        # Avoid a FLUSH where possible: close(2) and process exit would block on writes in flight, and a write to an
-        # offline file may be waiting for the very process that is closing it.
-        is_offline = inode is not None and inode.offline_blocks > 0
-        self.flushes = self.may_be_mapped or (needs_flush and not (is_offline and self._cache.flush_blocks))
-        self._use = 0
-        if access != O_RDONLY:
-            self._use = CHANGES
-            if not self.direct_io:
-                self._use |= CACHES
-            if self.may_be_mapped:
-                self._use |= MAPS
-        self._cache.opened(ino, self._use, inode, self.flushes)
-        if not self.direct_io and access != O_WRONLY:
-            found.pages().add_reader(request.pid, request.uid)
-        self._is_reader = inode is not None and runner.access_times.opened(inode, flags, is_new, request.uid)
+        self.kernel = KernelHandle(runner.cache, inode, flags, request, needs_flush)
+        self.may_be_mapped = self.kernel.may_be_mapped
+        self._is_reader = runner.access_times.opened(inode, flags, is_new, request.uid)
         self._is_creator = is_new and not flags & O_APPEND
         """True if the file is probably complete when this handle is closed.  Any other may be a log."""
         self._has_archive: bool | None = None
         """True if the volume has an archiver; None until a read needs to know."""
         self.wants_recall = False
         """True if a read of offline data recalls the whole file, even with `norecall`."""
-        self._keeps_waiting = inode is not None and runner.staging.keeps_waiting(inode, flags)
+        self._keeps_waiting = runner.staging.keeps_waiting(inode, flags)
         self._is_full = False
         """True if the last attempt to borrow blocks was refused for lack of space or quota."""
         self._known: tuple[bytes, int] | None = None
@@ -132,8 +88,7 @@ class ReadWriteOpenFile:
             self._runner.access_times.closed(self.ino)
         if self._is_creator:
             self._runner.client.transactions.windows.finish(self.ino)
-        self._cache.closed(self.ino, self._use, self.flushes)
-        if self._runner.tables.published and not self._cache.is_open(self.ino):
+        if self.kernel.close() and self._runner.tables.published:
             self._runner.tables.withdraw(self.ino)
 
     async def read(self, offset: int, size: int, *, pages: bool = False, pid: int = 0, uid: int = 0) -> Buffer:
@@ -145,10 +100,10 @@ class ReadWriteOpenFile:
         The result is valid only until the next read of any file.  As with the kernel module, a read of offline data
         blocks until the data is staged or the caller is interrupted (spec 06 §5.8).
         """
-        # A read makes the kernel invalidate the atime.
-        self._cache.directories.outdate(self.ino)
+        self.kernel.read()
         if pages:
-            data = await self._fill_cache(offset, size, pid, uid)
+            start, end = whole_blocks(offset, size)
+            data = await self.kernel.fill(start, end, pid, uid, partial(self._fill_cache, offset, size, pid, uid))
         else:
             data = await self._read_once_staged(offset, size, False, pid, uid)
         if self._is_reader and self._noted is not self._inode:
@@ -158,35 +113,25 @@ class ReadWriteOpenFile:
 
     def was_read(self, inode: InodeItem) -> None:
         """Record a read that the lane has served, as `read` does for its own."""
-        self._cache.directories.outdate(self.ino)
+        self.kernel.read()
         if self._is_reader:
             self._runner.access_times.read(inode)
 
-    def write(self, offset: int, data: Buffer | Spooled, request: Request) -> Awaitable[int]:
-        """Write `data` at `offset`, and return the number of bytes written; see `Write.run`."""
-        return Write(self._runner, self.ino, offset, data, request, self.direct_io, self._keeps_waiting).run()
+    def write(self, offset: int, data: Buffer | Spooled, request: Request) -> Soon[int]:
+        """Write `data` at `offset`, and return the number of bytes written; see `Write.start`."""
+        if not len(data):
+            return 0
+        return Write(self._runner, self.ino, offset, data, request, self.kernel.direct_io, self._keeps_waiting).start()
 
-    async def _fill_cache(self, offset: int, size: int, pid: int, uid: int) -> Buffer:
+    def _fill_cache(self, offset: int, size: int, pid: int, uid: int, is_readahead: bool) -> Awaitable[Buffer]:
         """Read for the page cache.  Readahead fails instead of waiting for offline data or space."""
-        found = self._cache.known(self.ino)
-        found.read_arrived(pid, uid)
-        pages = found.pages()
-        start, end = whole_blocks(offset, size)
-        try:
-            if pages.is_readahead(start, end):
-                data = await self._read_pages(offset, size, pid, uid)
-            else:
-                data = await self._read_once_staged(offset, size, True, pid, uid)
-        except BaseException:
-            for earlier in pages.read_failed(start, end):
-                self._cache.pages.invalidate_after_reply(self.ino, *earlier)
-            raise
-        pages.forget_unfilled(start, end, pages.additions)
-        return data
+        if is_readahead:
+            return self._read_pages(offset, size, pid, uid)
+        return self._read_once_staged(offset, size, True, pid, uid)
 
     async def _read_once_staged(self, offset: int, size: int, pages: bool, pid: int, uid: int) -> Buffer:
         # A later write recalls the rest itself, but a store cannot.  The mapping may belong to another handle.
-        is_read_only = not self.wants_recall and not (pages and self._cache.known(self.ino).mappable_handles)
+        is_read_only = not self.wants_recall and not (pages and self._cache.pages.is_mappable(self.ino))
         locks = KernelLocks(pid, whole_blocks(offset, size) if pages else None, False, uid, is_read_only)
         if pages:
             attempt = partial(self._read_pages, offset, size, pid, uid)
@@ -235,7 +180,7 @@ class ReadWriteOpenFile:
         """
         backed = self._runner.backed
         ino = self.ino
-        is_readahead = self._cache.known(ino).pages().is_readahead(start, end)
+        is_readahead = self.kernel.is_readahead(start, end)
         may_store = partial(backed.is_mapped, ino)
         # `lend` commits before it gives up.  After one refusal, only a page that a mapping may need is worth that cost.
         if self._is_full and not backed.has_loans() and (is_readahead or not await may_store()):
@@ -304,8 +249,7 @@ class ReadWriteOpenFile:
         can leave the item unchanged, but only within one transaction of this node.  Prefetched data also requires the
         same grant of the lock, because another node may have overwritten blocks and died before its commit.
         """
-        if pages:
-            self._cache.pages.stale_ranges.in_pages(self.ino, offset, offset + size)
+        is_mappable = pages and self.kernel.fills(offset, offset + size)
         value = items.lookup(fs_key(self.ino, FsType.INODE))
         if value is None:
             raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
@@ -324,7 +268,7 @@ class ReadWriteOpenFile:
             extents = read_map(items, self.ino, client.total_data_blocks, first, last, self._extents.ahead(first))
             self._extents.add(extents)
         pieces = extents.pieces(first, last)
-        if pages and self._cache.known(self.ino).mappable_handles:
+        if is_mappable:
             if self._inode.offline_blocks and self._has_archive is not False:
                 if self._has_archive is None:
                     raise Unprepared(is_offline=True)

@@ -10,10 +10,9 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.files.inode_item import read_inode_item
 from scoutfs.files.quota import remember_rules
 from scoutfs.files.quota_ledger import Account
-from scoutfs.files.store import QUOTA_READ_LOCK
+from scoutfs.files.store import QUOTA_READ_LOCK, read_lock
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.mount.control.tree import FIRST_INO
-from scoutfs.mount.handlers.lookup import read_lock
 
 FRESH = 1.0
 """Seconds for which a recount of a project's usage is reused."""

@@ -29,12 +29,20 @@ async def ask_in_steps(ask: Ask, *arguments: Any) -> Any:
 
 async def scan_xattrs(ask: Ask, ino: int, take: Callable[[XattrName], bool], start: tuple[int, int] = (0, 0)) -> None:
     """Call `take` with each attribute from the position (hash, id) on, until it returns False."""
-    while True:
-        found: list[XattrName] = await ask(_step, list_xattrs, ino, start)
-        if not all(map(take, found[:ROWS_AT_ONCE])) or len(found) <= ROWS_AT_ONCE:
-            return
-        start = found[-1].hash, found[-1].id
+    while (rest := _taken(await ask(_step, list_xattrs, ino, start), take)) is not None:
+        start = rest
         await next_turn()
+
+
+def take_xattrs(try_ask: Callable[..., Any], ino: int, take: Callable[[XattrName], bool]) -> tuple[int, int] | None:
+    """Do the first step of `scan_xattrs`, or raise Wait; return the position of the next step, if there is one."""
+    return _taken(try_ask(_step, list_xattrs, ino, (0, 0)), take)
+
+
+def _taken(found: list[XattrName], take: Callable[[XattrName], bool]) -> tuple[int, int] | None:
+    if not all(map(take, found[:ROWS_AT_ONCE])) or len(found) <= ROWS_AT_ONCE:
+        return None
+    return found[-1].hash, found[-1].id
 
 
 async def find_links(ask: Ask, ino: int, is_wanted: Callable[[bytes], object]) -> list[Link]:

@@ -34,14 +34,12 @@ from scoutfs.files.inode_item import InodeItem, read_inode_item
 from scoutfs.files.items import NUMBER_MAX, Items
 from scoutfs.files.long_scans import Progress
 from scoutfs.files.namespace.links import links
-from scoutfs.files.store import GrantNeeded, LockRequest, inode_request
+from scoutfs.files.store import GrantNeeded, read_lock
 from scoutfs.files.xattr.reading import find_xattr
 from scoutfs.format.ioctl import O_IOCTLS, POLICY_XATTR
-from scoutfs.format.payloads import LockMode
 from scoutfs.format.recalls import UNIT_BLOCKS, WantedBlock
 from scoutfs.format.space import SpaceState
 from scoutfs.format.superblock import ROOT_INO
-from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.log import Log
 from scoutfs.mount.callers.threads import (
     PATIENCE,
@@ -229,20 +227,22 @@ class StagingWaits:
 
     async def has_archiver(self) -> bool:
         """Return True if an archiver policy is set on the volume."""
-        return await self._client.ask(_read_lock(ROOT_INO), find_xattr, ROOT_INO, POLICY_XATTR) is not None
+        return await self._client.ask(read_lock(ROOT_INO), find_xattr, ROOT_INO, POLICY_XATTR) is not None
 
-    async def before_change(self, ino: int, pid: int) -> None:
+    def before_change(self, ino: int, pid: int) -> Awaitable[None] | None:
         """Wait for the offline data that a truncate will need, before the kernel takes the inode lock for it.
 
-        Call this when the kernel reads a file's capabilities, which it does at the start of a truncate.
+        Call this when the kernel reads a file's capabilities, which it does at the start of a truncate.  Returns None
+        if the file is online.  Raises Wait.
         """
+        inode = self._client.try_ask(read_lock(ino), read_inode_item, ino, self._client.fmt_vers)
+        return None if inode is None or not inode.offline_blocks or inode.retention else self._before_truncate(ino, pid)
+
+    async def _before_truncate(self, ino: int, pid: int) -> None:
         client = self._client
-        inode = await client.ask(_read_lock(ino), read_inode_item, ino, client.fmt_vers)
-        if inode is None or not inode.offline_blocks or inode.retention:
-            return
         size = truncated_size(await _call_of(pid))
         if size is not None:
-            check = partial(ask_in_steps, client.ask, _read_lock(ino), _check_truncation, ino, size, client)
+            check = partial(ask_in_steps, client.ask, read_lock(ino), _check_truncation, ino, size, client)
             with suppress(ScoutfsError):  # the truncate itself will run into the same error
                 try:
                     await self.once_staged(Waits.CHANGE_SIZE, KernelLocks(pid), check)
@@ -378,7 +378,7 @@ class StagingWaits:
         while True:
             changed = self._cache.pages.next_change(ino)
             waiter.check()
-            size = await client.ask(_read_lock(ino), _size_if_offline, ino, waiter.block, client)
+            size = await client.ask(read_lock(ino), _size_if_offline, ino, waiter.block, client)
             if size is None or first not in (None, size):
                 return
             first = size
@@ -392,7 +392,7 @@ class StagingWaits:
             self.watched[ino] = watch
             self._cache.watched.add(ino)
             self._watch_begun.set()
-            names = await self._client.ask(_read_lock(ino), _names, ino)
+            names = await self._client.ask(read_lock(ino), _names, ino)
             with trio.move_on_after(NAMES_TIMEOUT):
                 await self._cache.expire_dentries(names)
         watch.is_used = True
@@ -418,10 +418,6 @@ async def _call_of(pid: int) -> bytes:
     with trio.move_on_after(PATIENCE):
         return await system_call(pid) if pid else b""
     return b""
-
-
-def _read_lock(ino: int) -> LockRequest:
-    return inode_request(ino // LOCK_GROUP, LockMode.READ)
 
 
 def _check_truncation(items: Items, ino: int, size: int, client: VolumeClient, progress: Progress) -> None:

@@ -20,8 +20,12 @@ class WriteOrder:
         """Entries of each inode in the order of arrival, with an event for those that are waiting."""
 
     def add(self, ino: int, entry: object) -> None:
-        """Record the arrival of a write."""
+        """Record a write that cannot be done as it arrives."""
         self._queues.setdefault(ino, OrderedDict())[entry] = None
+
+    def has_writes(self, ino: int) -> bool:
+        """Return True if an append to a file would have to wait."""
+        return ino in self._queues
 
     def remove(self, ino: int, entry: object) -> None:
         """Record that a write has changed the file or has failed; idempotent."""

@@ -23,6 +23,7 @@ from typing import Protocol
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.host.background_log import BackgroundLog, write_line
+from scoutfs.host.service_manager import notify_service_manager
 from scoutfs.log import Log
 
 
@@ -132,17 +133,6 @@ def signals_to_handle(*numbers: signal.Signals) -> list[signal.Signals]:
     return [number for number in numbers if number not in kept or signal.getsignal(number) is not signal.SIG_IGN]
 
 
-def notify_service_manager(state: str) -> None:
-    """Send `state` to the service manager at $NOTIFY_SOCKET, as sd_notify(3) does.  Do nothing if it is unset."""
-    address = os.environ.get("NOTIFY_SOCKET", "")
-    if not address:
-        return
-    with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sock:
-        sock.settimeout(_NOTIFY_TIMEOUT)
-        sock.connect("\0" + address[1:] if address.startswith("@") else address)
-        sock.send(state.encode())
-
-
 class LogFile:
     """An append-only log file that is reopened automatically after logrotate(8) renames it.
 
@@ -247,7 +237,6 @@ def format_line(name: str, level: int, text: str) -> str:
 
 
 _STDERR = 2
-_NOTIFY_TIMEOUT = 1.0
 _PRIORITIES = {logging.DEBUG: 7, logging.INFO: 6, logging.WARNING: 4, logging.ERROR: 3, logging.CRITICAL: 2}
 
 

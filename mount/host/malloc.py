@@ -1,7 +1,6 @@
 """Tuning of malloc(3) for file data.  Buffers of up to 1 MiB are allocated and freed hundreds of times a second."""
 
-import ctypes
-
+from scoutfs.host.linux import LIBC, use_one_heap
 from scoutfs.host.memory import scaled
 
 PIECE_MAX = 5 << 18
@@ -11,7 +10,6 @@ KEPT_MAX = scaled(32 << 20)
 
 _M_TRIM_THRESHOLD = -1
 _M_MMAP_THRESHOLD = -3
-_M_ARENA_MAX = -8
 
 
 def reuse_freed_memory() -> None:
@@ -20,12 +18,11 @@ def reuse_freed_memory() -> None:
     Allocations above `PIECE_MAX` are excluded: they are growing tables, which would fragment the heap.  Does nothing if
     the C library lacks mallopt(3).
     """
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    mallopt = getattr(LIBC, "mallopt", None)
     if mallopt is not None:
         mallopt(_M_MMAP_THRESHOLD, PIECE_MAX)
         mallopt(_M_TRIM_THRESHOLD, KEPT_MAX)
-        # Use one arena for all threads.  Separate arenas retain 5 MiB of freed buffers and are no faster.
-        mallopt(_M_ARENA_MAX, 1)
+    use_one_heap()  # separate arenas retain 5 MiB of freed buffers, and are no faster
 
 
 def return_freed_memory() -> None:
@@ -33,6 +30,6 @@ def return_freed_memory() -> None:
 
     The gaps between buffers would otherwise stay allocated, because they are not reused for other objects.
     """
-    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
+    trim = getattr(LIBC, "malloc_trim", None)
     if trim is not None:
         trim(0)

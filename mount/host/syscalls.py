@@ -14,7 +14,17 @@ from collections.abc import Callable, Iterable, Iterator
 lazy import subprocess
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.host.linux import clone_mount, make_clone_writable, mount
+from scoutfs.host.linux import (
+    AT_EMPTY_PATH,
+    AT_FDCWD,
+    AT_STATX_DONT_SYNC,
+    LIBC,
+    MNT_DETACH,
+    SYNC_FILE_RANGE_WRITE,
+    clone_mount,
+    make_clone_writable,
+    mount,
+)
 from scoutfs.mount.fuse.protocol import node_of
 from scoutfs.mount.options import MountFlag, MountOptions
 
@@ -24,7 +34,6 @@ FILESYSTEM_TYPE = f"fuse.{SUBTYPE}"
 
 _DEVICE = "/dev/fuse"
 _MNT_FORCE = 1
-_MNT_DETACH = 2
 _UMOUNT_NOFOLLOW = 8
 
 # Literals, because this module must load without a compiler.  They hold on all architectures but Alpha and MIPS.
@@ -33,7 +42,6 @@ _SYS_FSCONFIG = 431
 _SYS_FSMOUNT = 432
 _SYS_FSPICK = 433
 
-_AT_FDCWD = -100
 _FSOPEN_CLOEXEC = 1
 _FSMOUNT_CLOEXEC = 1
 _FSPICK_CLOEXEC = 1
@@ -41,10 +49,7 @@ _FSCONFIG_SET_STRING = 1
 _FSCONFIG_CMD_CREATE = 6
 _FSCONFIG_CMD_RECONFIGURE = 7
 _HELPER_SECONDS = 30
-_AT_EMPTY_PATH = 0x1000
 _AT_STATX_FORCE_SYNC = 0x2000
-_AT_STATX_DONT_SYNC = 0x4000
-_SYNC_FILE_RANGE_WRITE = 2
 _STATX_BTIME = 0x800
 _STATX_WANTED = 0x21E
 """The statx(2) mask that requests the mode, link count, owner, group and size."""
@@ -137,9 +142,8 @@ def drop_unused(directory: str) -> None:
     This reconfigures the filesystem without changing any option.  On every reconfiguration, the kernel writes back
     dirty pages and then shrinks its caches.  Raises AttachError.
     """
-    libc = _libc()
-    context = libc.syscall(_SYS_FSPICK, _AT_FDCWD, os.fsencode(directory), _FSPICK_CLOEXEC)
-    failed = context < 0 or libc.syscall(_SYS_FSCONFIG, context, _FSCONFIG_CMD_RECONFIGURE, None, None, 0) != 0
+    context = LIBC.syscall(_SYS_FSPICK, AT_FDCWD, os.fsencode(directory), _FSPICK_CLOEXEC)
+    failed = context < 0 or LIBC.syscall(_SYS_FSCONFIG, context, _FSCONFIG_CMD_RECONFIGURE, None, None, 0) != 0
     number = ctypes.get_errno()
     if context >= 0:
         os.close(context)
@@ -224,8 +228,8 @@ def refresh_attributes(directory: str, node: int) -> Refreshed:
     attributes = ctypes.create_string_buffer(_STATX_LENGTH)
     with contextlib.ExitStack() as stack:
         _, file = _open_node(_open_path(directory, []), node, stack)
-        for flag in (_AT_STATX_FORCE_SYNC, _AT_STATX_DONT_SYNC):
-            if _libc().statx(file, b"", _AT_EMPTY_PATH | flag, _STATX_WANTED | _STATX_BTIME, attributes) != 0:
+        for flag in (_AT_STATX_FORCE_SYNC, AT_STATX_DONT_SYNC):
+            if LIBC.statx(file, b"", AT_EMPTY_PATH | flag, _STATX_WANTED | _STATX_BTIME, attributes) != 0:
                 raise OSError(ctypes.get_errno(), "statx")
     uid, gid, mode, seconds, nanoseconds = struct.unpack_from("=20xIIH50xqI", attributes)
     return (mode, uid, gid), seconds * 1_000_000_000 + nanoseconds
@@ -246,7 +250,7 @@ def _open_node(start: int, node: int, stack: contextlib.ExitStack) -> tuple[int,
     tree = closed_later(start)
     root = closed_later(os.open(".", _FOR_LISTING, dir_fd=tree))
     handle = _FileHandle(node)
-    return root, closed_later(_libc().open_by_handle_at(root, ctypes.byref(handle), os.O_PATH | os.O_CLOEXEC))
+    return root, closed_later(LIBC.open_by_handle_at(root, ctypes.byref(handle), os.O_PATH | os.O_CLOEXEC))
 
 
 def _open_path(directory: str, names: list[bytes]) -> int:
@@ -298,7 +302,7 @@ def probe_size(directory: str, name: bytes, locks_inode: bool, end: Callable[[],
             # This fails on a read-only filesystem, where there is no writer for the lock to keep out.
             with contextlib.suppress(OSError):
                 os.chown(path, -1, -1)
-        if _libc().statx(_AT_FDCWD, path, _AT_STATX_DONT_SYNC, _STATX_WANTED, attributes) != 0:
+        if LIBC.statx(AT_FDCWD, path, AT_STATX_DONT_SYNC, _STATX_WANTED, attributes) != 0:
             return None
         nlink, uid, gid, mode, size = struct.unpack_from("=16xIIIH10xQ", attributes)
         return size, mode, uid, gid, nlink
@@ -317,7 +321,7 @@ def start_write_back(directory: str, name: bytes, ranges: Iterable[tuple[int, in
         fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC)
         try:
             for start, length in ranges:
-                _libc().sync_file_range(fd, ctypes.c_int64(start), ctypes.c_int64(length), _SYNC_FILE_RANGE_WRITE)
+                LIBC.sync_file_range(fd, ctypes.c_int64(start), ctypes.c_int64(length), SYNC_FILE_RANGE_WRITE)
         finally:
             os.close(fd)
 
@@ -358,8 +362,8 @@ def detach(directory: str, *, lazy: bool = False, force: bool = False) -> None:
     if os.geteuid() != 0:
         _detach_with_helper(directory, lazy=lazy)
         return
-    flags = _UMOUNT_NOFOLLOW | (_MNT_DETACH if lazy else 0) | (_MNT_FORCE if force else 0)
-    if _libc().umount2(os.fsencode(directory), flags) != 0:
+    flags = _UMOUNT_NOFOLLOW | (MNT_DETACH if lazy else 0) | (_MNT_FORCE if force else 0)
+    if LIBC.umount2(os.fsencode(directory), flags) != 0:
         number = ctypes.get_errno()
         text = "is in use" if number == errno.EBUSY else os.strerror(number)
         raise AttachError(f"{directory}: {text}", number)
@@ -384,15 +388,11 @@ def unshare_root_directory() -> None:
 
 
 def _syscall(number: int, *arguments: int | bytes | None) -> int:
-    result = _libc().syscall(number, *arguments)
+    result = LIBC.syscall(number, *arguments)
     if result < 0:
         code = ctypes.get_errno()
         raise OSError(code, os.strerror(code))
     return int(result)
-
-
-def _libc() -> ctypes.CDLL:
-    return ctypes.CDLL(None, use_errno=True)
 
 
 def open_fuse() -> int:

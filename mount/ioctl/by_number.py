@@ -24,8 +24,8 @@ from scoutfs.format import uses
 from scoutfs.format.block import FormatError
 from scoutfs.format.keys import FsType
 from scoutfs.mount.handlers.runner import OperationRunner
-from scoutfs.mount.handlers.write import whole_blocks
 from scoutfs.mount.ioctl.call import Call, check_flags
+from scoutfs.mount.kernel_cache.handles import whole_blocks
 
 
 def for_inode(serve: Callable[..., Awaitable[int]], *, even_if_unlinked: bool = False) -> Callable[..., Awaitable[int]]:

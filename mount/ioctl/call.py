@@ -12,7 +12,7 @@ from scoutfs.files.acl import permits
 from scoutfs.files.errors import NotFound, Refused
 from scoutfs.files.inode_item import InodeItem, read_inode_item
 from scoutfs.files.items import Items
-from scoutfs.files.store import LockRequest
+from scoutfs.files.store import LockRequest, read_lock
 from scoutfs.files.versions import is_open
 from scoutfs.format.checksum import Buffer
 from scoutfs.format.fixed import FixedStruct
@@ -20,7 +20,6 @@ from scoutfs.format.net import Command
 from scoutfs.format.payloads import NetSeq, parse_payload
 from scoutfs.metadata.free_space import Statfs
 from scoutfs.metadata.stable_seq import read_stable_seq
-from scoutfs.mount.handlers.lookup import read_lock
 from scoutfs.mount.handlers.runner import OperationRunner
 from scoutfs.mount.ioctl.caller import CallingThread
 from scoutfs.mount.ioctl.recalls import ExtendedServer, RecallRelay

@@ -47,9 +47,23 @@ FUSE does not acknowledge replies, and a notification has no effect on a dentry,
 kernel has not processed yet.  So these notifications are repeated (`follow_ups`).  In addition, a recently revoked lock
 counts as contended, and such replies are not cacheable under it.  Pages and sizes rely on neither measure.
 
-Request handlers report events to this package, and never assign its fields.  The modules:
+Request handlers never assign the fields of this package.  Each kind of reply is reported through one method of a
+*door*, which applies the rules in their order.  Take the GETATTR of a file that another node has extended:
 
-    inodes               entry point: lookup counts, timeouts, and steps 2 and 3
+1. That node needed the lock for its write, so this one has invalidated the file's pages and attributes.  That is why
+   the kernel asks.
+2. `Replies.getattr` reads the inode.  The lock is missing, so the request waits for it, and the read is repeated.
+3. If the file is closed here, the reply carries the new size, and is cacheable for as long as the lock stays.
+4. If it is open, a reply must not change the size: the kernel would clear cached pages behind the back of readers and
+   writers (rule exact_attributes).  `FileSizes.give` asks `KernelSize.action` for the next step until the answer is
+   safe.  Here that step is *growth*, a notification that raises the size and clears nothing.
+5. An invalidation just before the reply makes the kernel pass these attributes to the program without caching them.
+
+The modules:
+
+    replies              the door for replies about names and attributes
+    handles, writes      the doors for an open file and its READs, and for a WRITE
+    inodes               lookup counts, timeouts, and steps 2 and 3 of a revocation
     inode_state          state of one inode and its pages
     own_calls            the node's system calls on its own mount, and the table of their threads
     pages, dentries, listings
@@ -59,6 +73,7 @@ Request handlers report events to this package, and never assign its fields.  Th
     directories          entries of directories that are listed repeatedly
     stale_ranges         cached pages that direct I/O has made stale
     bulk_write_back      write-back of dirty pages in large requests
+    size_rules           the named rules for file sizes
     kernel_size          decisions about file sizes
     file_size            threads and waits that carry out these decisions
     growth               announcements of new sizes to other nodes

@@ -17,7 +17,6 @@ cdef class DirectoryDentries:
 cdef class CachedDentries:
     cdef object _generation, _inodes
     cdef readonly dict directories
-    cdef readonly long long removals
     cdef readonly set moving
 
     @cython.locals(record=DirectoryDentries)

@@ -97,10 +97,8 @@ class CachedDentries:
         self._generation = generation
         self._inodes = inodes
         self.directories: dict[int, DirectoryDentries] = {}
-        self.removals = 0
-        """Number of unlinks and renames by this node.  A LOOKUP holds no lock that would keep them from overtaking."""
         self.moving: set[tuple[int, bytes]] = set()
-        """Sources and targets of the renames in flight."""
+        """Sources and targets of the renames that are made, but not answered yet."""
 
     def count(self) -> int:
         """Return the number of recorded dentries.  Visits each directory."""
@@ -120,11 +118,6 @@ class CachedDentries:
             record.trusted.pop(name, None)
             record.acquit(name)
 
-    def unlinked(self, dir_ino: int, name: bytes) -> None:
-        """Record that this node has removed a name."""
-        self.removals += 1
-        self.remove(dir_ino, name)
-
     def move(self, moves: Sequence[Names]) -> None:
         """Record a rename, or the two halves of an exchange.
 
@@ -135,7 +128,7 @@ class CachedDentries:
             source = self._record(move.old_dir)
             taken.append((source, source.trusted.pop(move.old_name, None), source.acquit(move.old_name)))
         for move, (source, trusted, suspect) in zip(moves, taken):
-            self.unlinked(move.new_dir, move.new_name)
+            self.remove(move.new_dir, move.new_name)
             ino = suspect if trusted is None else trusted
             if ino is None:
                 continue

@@ -102,7 +102,7 @@ class DirectoryGuard:
             results.append(result)
             call_ended.set()
 
-        self._guards.own_calls.start(_CALL, function, ended)
+        self._guards.own_calls.start(_CALL, lambda thread: function(), ended)
         await call_ended.wait()
         return results[0].unwrap()
 

@@ -1,12 +1,12 @@
 """Updates of the kernel's cached file sizes: the threads and waits that carry out the decisions of `kernel_size`.
 
-No cluster lock is held during a wait, so a size never delays a lock move.  Rule numbers refer to kernel-caches §6.
+No cluster lock is held during a wait, so a size never delays a lock move.  `size_rules` states the rules.
 """
 
 import errno
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -16,11 +16,9 @@ from scoutfs.client.volume.held_locks import HeldLock
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.files.inode import SIZE_MAX
 from scoutfs.files.inode_item import InodeItem, read_inode_item
-from scoutfs.files.store import inode_request
+from scoutfs.files.store import read_lock
 from scoutfs.format.checksum import Buffer
-from scoutfs.format.payloads import LockMode
 from scoutfs.host.scheduling import is_blocked
-from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.callers.progress import ThreadProgress
 from scoutfs.mount.callers.threads import holds_inode_lock
 from scoutfs.mount.fuse.notify import BlockingNotifications
@@ -50,9 +48,12 @@ OVERDUE = 0.5
 The holder of that lock may be waiting for the node that sent the announcement.
 """
 CHANCES = 16
-"""Number of completed READs of the last page after which a waiting writer must have acquired that page (rule 14)."""
+"""Number of completed READs of the last page after which a waiting writer must have acquired that page.
+
+Rule last_page_chances.
+"""
 GRACE = 0.1
-"""Maximum seconds to wait for readers of dropped pages before the kernel's size is raised (rule 17)."""
+"""Maximum seconds to wait for readers of dropped pages before the kernel's size is raised (rule reader_grace)."""
 SLOW_USER = 10.0
 """Seconds for which a user's readers get no grace period after one of them has exceeded `GRACE`."""
 
@@ -128,7 +129,8 @@ class FileSizes:
 
         Returns the inode and the size to put in the reply.  They are newer than `inode` if the file shrank meanwhile.
 
-        pid: the calling thread if the request is a GETATTR, whose caller may hold the inode lock (rule 10)
+        pid: the calling thread if the request is a GETATTR, whose caller may hold the inode lock
+            (rule caller_holds_lock)
         """
         found = self._known(inode.ino)
         wait = _Wait(inode.ino, found)
@@ -141,8 +143,9 @@ class FileSizes:
         try:
             while (action := self._action(wait, Need.SIZE, wanted)) is not Action.ANSWER:
                 if may_hold_lock and size.is_lock_busy:
-                    # Rule 10.  The lock may be held by this very caller, or by a writer that was preempted after it
-                    # filled the last page.  Waiting cannot distinguish the two, but the caller's system call can.
+                    # Rule caller_holds_lock.  The lock may be held by this very caller, or by a writer that was
+                    # preempted after it filled the last page.  Waiting cannot distinguish the two, but the caller's
+                    # system call can.
                     may_hold_lock = False
                     holds_lock = await holds_inode_lock(pid, self._device, inode.ino)
                     if holds_lock:
@@ -162,44 +165,59 @@ class FileSizes:
         return latest, size.shown()
 
     async def set(self, ino: int, pid: int, is_setattr: bool) -> int:
-        """Return the size to put in the reply to a SETATTR, LINK or CREATE of a regular file (rules 7 and 20).
+        """Return the size to put in the reply to a SETATTR, LINK or CREATE of a regular file.
+
+        Rules grow_before_set and one_step_at_a_time.
 
         The kernel cannot be made to ignore the size in such a reply, so this waits until sending it is safe.  Record
         the file's current size before calling this.
         """
+        await self.before_set(ino)
+        return self._known(ino).size_state().set_answered(pid, is_setattr)
+
+    async def before_set(self, ino: int) -> None:
+        """Do the waiting of `set`."""
         found = self._known(ino)
         if found.opens or found.size_state().is_progressing():  # a step can outlast the last handle
             await self.prepare(ino, Need.SET)
-        return found.size_state().set_answered(pid, is_setattr)
 
-    @asynccontextmanager
-    async def changing(self, ino: int, new_size: int = 0) -> AsyncIterator[None]:
-        """Return a context for a SETATTR or FALLOCATE, in which the size may grow under its inode lock (rule 12).
+    def begin_change(self, ino: int, new_size: int) -> Awaitable[None] | None:
+        """Record a SETATTR or FALLOCATE: until `end_change`, the size may grow under its inode lock.
+
+        Rule changer_holds_lock.
 
         The request may be waiting for another node, which in turn waits for this node to apply its announcement.
 
         new_size: target size if the request is a truncate
 
-        Raises OSError (EINTR) if an extending truncate would have to wait for write-back, which it blocks itself.
+        Returns None, or a wait that must precede the change.  That raises OSError (EINTR) if an extending truncate
+        would have to wait for write-back, which it blocks itself.
         """
         found = self._known(ino)
         if not found.is_file:
-            yield
-            return
+            return None
         found.size_state().changing(True)
         found.pages().writes_received()
-        try:
-            wait: _Wait | None = None
-            while found.size_state().would_expose(new_size):  # rule 19
-                if wait is None:
-                    wait = _Wait(ino, found)
-                if not await self._step(wait, Action.WAIT, OVERDUE):
-                    raise InterruptedError(errno.EINTR, os.strerror(errno.EINTR))
-            yield
-        finally:
-            if found.size_state().is_progressing():  # that step relies on the caller's inode lock
-                await self.prepare(ino, Need.SET)
-            found.size_state().changing(False)
+        return self._wait_for_drops(_Wait(ino, found), new_size) if found.size_state().would_expose(new_size) else None
+
+    async def _wait_for_drops(self, wait: _Wait, new_size: int) -> None:
+        while wait.found.size_state().would_expose(new_size):  # rule drop_before_truncate
+            if not await self._step(wait, Action.WAIT, OVERDUE):
+                raise InterruptedError(errno.EINTR, os.strerror(errno.EINTR))
+
+    def end_change(self, ino: int) -> Awaitable[None] | None:
+        """End what `begin_change` has begun.  Returns a wait if a step relies on the caller's inode lock, else None."""
+        found = self._known(ino)
+        if not found.is_file:
+            return None
+        if found.size_state().is_progressing():
+            return self._end_change_later(ino, found)
+        found.size_state().changing(False)
+        return None
+
+    async def _end_change_later(self, ino: int, found: CachedInode) -> None:
+        await self.prepare(ino, Need.SET)
+        found.size_state().changing(False)
 
     async def prepare(self, ino: int, need: Need) -> bool:
         """Wait until the kernel's size allows a reply of the kind `need`; return False on timeout.
@@ -221,7 +239,9 @@ class FileSizes:
         return Action.ANSWER in action
 
     async def read_pages(self, ino: int, start: int, end: int, pid: int, read: Read) -> Buffer:
-        """Return the data for a READ into the page cache, once the kernel's size makes it safe (rules 2 to 4).
+        """Return the data for a READ into the page cache, once the kernel's size makes it safe.
+
+        Rules padding_waits, data_waits and answer_then_drop.
 
         The caller must send the reply without passing a checkpoint.
 
@@ -269,7 +289,9 @@ class FileSizes:
             found.pages().read_ended(start, end, size.low(), trio.current_time())
 
     async def wait_for_readers(self, found: CachedInode, new_size: int) -> None:
-        """Wait until no reader can still hold a dropped page, so that the size may rise to `new_size` (rule 17).
+        """Wait until no reader can still hold a dropped page, so that the size may rise to `new_size`.
+
+        Rule reader_grace.
 
         A reader is safe once it has slept or run for a while.  The wait ends after `GRACE` seconds in any case.
         """
@@ -288,8 +310,7 @@ class FileSizes:
 
     async def inode(self, ino: int) -> InodeItem:
         """Read an inode under its cluster lock.  Raises OSError (ESTALE) if it no longer exists."""
-        request = inode_request(ino // LOCK_GROUP, LockMode.READ)
-        return existing(await self._client.ask(request, read_inode_item, ino, self._client.fmt_vers))
+        return existing(await self._client.ask(read_lock(ino), read_inode_item, ino, self._client.fmt_vers))
 
     # -- steps ---------------------------------------------------------------------------------------------------------
 
@@ -297,12 +318,13 @@ class FileSizes:
         """Return the next `Action` for a waiting request.  After a long wait, the action may bypass the inode lock."""
         size = wait.found.size_state()
         pages = wait.found.pages()
-        # Rule 13.  The holder of the inode lock may be a writer that is waiting for a READ of the last page, or that
-        # was just woken by the end of one.  It will clear its gap next, so the size must not grow yet.
+        # Rule late_growth.  The holder of the inode lock may be a writer that is waiting for a READ of the last page,
+        # or that was just woken by the end of one.  It will clear its gap next, so the size must not grow yet.
         is_quiet = not pages.is_read_at(size.low()) and trio.current_time() - pages.last_page_read_at > LATE
-        # Rule 14.  Busy readers may keep the page from ever being quiet.
+        # Rule last_page_chances.  Busy readers may keep the page from ever being quiet.
         has_had_chances = pages.last_page_reads - wait.last_page_reads >= CHANCES
-        # Rule 32.  A pending append has put its data at the stale EOF.  A size that is late is better than wrong bytes.
+        # Rule append_holds_size.  A pending append has put its data at the stale EOF.  A size that is late is better
+        # than wrong bytes.
         if size.has_pending_append():
             wait.excused = wait.stuck
         timeout = OVERDUE if need is Need.GROWTH or size.is_appending else LATE
@@ -333,7 +355,7 @@ class FileSizes:
             return False
         if Action.GROW in action:
             if size.may_leave_gap():
-                wait.found.pages().suspect(size.low())  # rule 15
+                wait.found.pages().suspect(size.low())  # rule drop_refills
             self._pages.defer(partial(self._grow, wait, size.growth_begun()))
         probes = action & (Action.PROBE | Action.LOCK_INODE)
         if probes and now >= wait.next_probe:
@@ -394,7 +416,8 @@ class FileSizes:
         if size is None:
             self._notifications.invalidate_attributes(prober.ino)
             return inode, inode.size
-        # Rule 27.  If the lock moves before the kernel has processed this reply, the invalidation makes it ignore it.
+        # Rule move_voids_probe.  If the lock moves before the kernel has processed this reply, the invalidation makes
+        # it ignore it.
         found.kept = True
         return inode, size
 

@@ -9,7 +9,6 @@ but its work is done.
 import errno
 import math
 import os
-import threading
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -83,9 +82,9 @@ class ForcedLookups:
                     return False
         return True
 
-    def _run(self, lookup: _Lookup, path: list[bytes]) -> int:
+    def _run(self, lookup: _Lookup, path: list[bytes], thread: int) -> int:
         def opened() -> None:
-            lookup.thread = threading.get_native_id()
+            lookup.thread = thread
 
         return self._own_calls.mount.look_up_in(lookup.caller, node_of(lookup.dir_ino), path, lookup.name, opened)
 

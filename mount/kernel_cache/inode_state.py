@@ -115,7 +115,7 @@ class CachedInode:
     def replied(self, inode: InodeItem, is_current: bool) -> bool:
         """Record the attributes that are about to be sent in a reply; return False if the kernel must ignore them.
 
-        The kernel must ignore attributes that could change the size of an open file (kernel-caches §6, rule 1).
+        The kernel must ignore attributes that could change the size of an open file (rule exact_attributes).
 
         is_current: there was no checkpoint since the inode was read, so it cannot have changed
         """
@@ -144,6 +144,15 @@ class CachedInode:
     def lacks_access(self) -> bool:
         """Return True if the file is open and the kernel may have a stale mode or owner, or too low a link count."""
         return self.opens > 0 and not self.size_state().has_access
+
+    def has_size(self) -> bool:
+        """Return True if the kernel has valid attributes with the current size, or will have after the replies sent."""
+        return self.kept and self.size_state().is_expected()
+
+    def has_settled_size(self) -> bool:
+        """Return True if the kernel has the size, and no step is changing it, so that a SETATTR reply need not wait."""
+        size = self._size
+        return size is None or (size.is_exact() and not size.is_progressing() and not size.is_probe_clearing())
 
     def size_shown(self, inode: InodeItem) -> int:
         """Return the size to put in a reply.  Call `replied` with the same inode first."""
@@ -204,7 +213,7 @@ class CachedInode:
         if self._size is not None:
             self._size.lock_revoked()
             if self.cached_writers:
-                self.pages().suspect(self._size.low())  # Kernel-caches §6, rule 15
+                self.pages().suspect(self._size.low())  # Rule drop_refills
 
 
 class Locked(IntFlag):
@@ -367,7 +376,7 @@ class Pages:
                 start, end = min(start, at), max(end, stop)
         return start, end
 
-    # Kernel-caches §6, rule 15.  A cached write changes pages before it sends its WRITE, so a READ that is answered in
+    # Rule drop_refills.  A cached write changes pages before it sends its WRITE, so a READ that is answered in
     # between can leave a wrong page in the cache.  Such *refills* are recorded while either of two things is possible:
     # the writer has copied its data into a page that was then dropped, or it has found a stale size and clears the gap.
 

@@ -43,14 +43,12 @@ cdef class KernelInodeCache:
     cdef _drop_if_unused(self, ino, CachedInode found)
 
     @cython.locals(found=CachedInode)
-    cpdef double attribute_timeout(self, ino, generation=*, bint named=*) except -1
-    @cython.locals(ino=object, found=CachedInode)
-    cpdef tuple remember_entry(self, InodeItem inode, generation=*)
+    cpdef double attribute_timeout(self, ino, bint named=*) except -1
     cpdef created(self, ino)
     @cython.locals(found=CachedInode)
     cpdef introduced(self, dir_ino, ino, bint keeps, bint is_directory=*)
 
-    cpdef double name_timeout(self, dir_ino, bytes name, ino, pid, generation=*) except -1
+    cpdef double name_timeout(self, dir_ino, bytes name, ino, pid) except -1
     @cython.locals(now=double, timeout=double)
     cpdef double keep_name(self, dir_ino, bytes name, ino, pid) except -1
     cdef _replied(self, dir_ino, bytes name, pid)

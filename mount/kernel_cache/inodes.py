@@ -114,6 +114,7 @@ class KernelInodeCache:
     Use it from a single event loop.
 
     device: MAJOR:MINOR of the mount
+    is_root_in_doubt: true while the root's attributes may be stale; see `RootGuard.is_in_doubt`
     pages: invalidates cached file data
     sizes: keeps the kernel's file sizes correct
     growth: exchanges new file sizes with other nodes
@@ -126,6 +127,7 @@ class KernelInodeCache:
         own_calls: OwnCalls,
         end_loans: EndLoans,
         device: str = "",
+        is_root_in_doubt: Callable[[], bool] = lambda: False,
     ) -> None:
         self.own_calls = own_calls
         self._client = client
@@ -159,8 +161,7 @@ class KernelInodeCache:
         self.watched: set[int] = set()
         """Files whose dentries the kernel must not cache, because requests are waiting for their offline data."""
         self._changed_root: bytes | None = None
-        self.is_root_in_doubt: Callable[[], bool] = lambda: False
-        """Callback that is true while the root's attributes may be stale; see `RootGuard.is_in_doubt`."""
+        self._is_root_in_doubt = is_root_in_doubt
         self.directory_names = DirectoryNames(device)
         self._spared: set[int] = set()
         """Closed files whose kernel inodes can stay valid after a fence; see `spare_closed_files`."""
@@ -332,15 +333,15 @@ class KernelInodeCache:
 
     # -- timeouts of replies -------------------------------------------------------------------------------------------
 
-    def attribute_timeout(self, ino: int, generation: int | None = None, named: bool = False) -> float:
-        """Return the timeout, in seconds, for the attributes in a reply.  Call this immediately before sending it.
+    def attribute_timeout(self, ino: int, named: bool = False) -> float:
+        """Return the timeout, in seconds, for the attributes in a reply that is sent at once.
 
-        generation: generation of the lock when the attributes were read; None if there was no checkpoint since
+        The lock must not have moved since the attributes were read.
+
         named: the request was for this inode, so the kernel certainly knows it
         """
         found = self._inodes.get(ino)
-        current = self._client.generation(ino)
-        if found is None or not current or generation not in (None, current):
+        if found is None or not self._client.generation(ino):
             return 0.0
         if self.dentries.is_unsafe(ino):
             return 0.0
@@ -353,24 +354,12 @@ class KernelInodeCache:
         found.kept = True
         return KEPT
 
-    def setattr_timeout(self, ino: int, generation: int) -> float:
+    def setattr_timeout(self, ino: int) -> float:
         """Return the timeout, in seconds, for the attributes in a SETATTR reply; see `attribute_timeout`.
 
         It is 0 before Linux 6.16, which would cache these attributes even if an invalidation has overtaken them.
         """
-        return 0.0 if self._notifications.is_before_6_16 else self.attribute_timeout(ino, generation, named=True)
-
-    def remember_entry(self, inode: InodeItem, generation: int | None = None) -> tuple[int, float]:
-        """Count a reply that gives the kernel a reference to an inode; return the size and attribute timeout for it.
-
-        generation: see `attribute_timeout`
-        """
-        ino = inode.ino
-        found = self.remember(ino)
-        if not found.replied(inode, generation is None):
-            self.uncached(ino)
-            return found.size_shown(inode), 0.0
-        return found.size_shown(inode), self.attribute_timeout(ino, generation)
+        return 0.0 if self._notifications.is_before_6_16 else self.attribute_timeout(ino, True)
 
     def created(self, ino: int) -> None:
         """Record that this node has just created a file, so no other node has it open."""
@@ -388,14 +377,15 @@ class KernelInodeCache:
         if keeps:
             self.directories.settle(dir_ino, ino)
 
-    def name_timeout(self, dir_ino: int, name: bytes, ino: int, pid: int, generation: int | None = None) -> float:
+    def name_timeout(self, dir_ino: int, name: bytes, ino: int, pid: int) -> float:
         """Return the timeout, in seconds, for a dentry, and record it if it is cacheable.
 
         ino: the inode that it names, or 0 for a negative dentry
         pid: the thread that gets the reply
-        generation: generation of the lock when the directory was read; None if there was no checkpoint since
+
+        The lock must not have moved since the directory was read.
         """
-        if not self.keeps_dentries(dir_ino, generation):
+        if not self.keeps_dentries(dir_ino, None):
             return 0.0
         self._replied(dir_ino, name, pid)
         return self.keep_name(dir_ino, name, ino, pid)
@@ -469,11 +459,14 @@ class KernelInodeCache:
         return self._notifications.maps_direct_io
 
     def keeps_dentries(self, dir_ino: int, generation: int | None) -> bool:
-        """Return True if the kernel may cache further dentries in a directory; for `generation` see `name_timeout`."""
+        """Return True if the kernel may cache further dentries in a directory.
+
+        generation: generation of the lock when the directory was read; None if it has not moved since
+        """
         current = self._client.generation(dir_ino)
         if not current or generation not in (None, current):
             return False
-        if dir_ino == ROOT_INO and self.is_root_in_doubt():
+        if dir_ino == ROOT_INO and self._is_root_in_doubt():
             return False
         return not self._is_contended(self._group(dir_ino).lost_at)
 

@@ -15,7 +15,7 @@ node knows the kernel's size only within bounds.  Four things change that size:
 The node therefore lets no other reply change the size of an open file.  It *grows* the size with a STORE notification.
 It shrinks the size with a *probe*: one of its own threads looks the file up, and then reads the size back.
 
-The rule numbers in this module refer to the table in kernel-caches §6.
+`size_rules` states the rules that this module cites by name.
 """
 
 from __future__ import annotations
@@ -124,7 +124,10 @@ class KernelSize:
         self._write_end = 0
         """Largest end offset of the writes whose system call may not have returned yet, or 0."""
         self.is_appending = False
-        """True if the latest WRITE is a cached append, and its system call may not have returned yet (rule 32)."""
+        """True if the latest WRITE is a cached append, and its system call may not have returned yet.
+
+        Rule append_holds_size.
+        """
         self._failed_writer = -1
         """Thread with a failed O_DIRECT request, or -1.  All threads outside our PID namespace have the ID 0."""
         self._failed_low = 0
@@ -132,9 +135,15 @@ class KernelSize:
         self._hiding = 0
         """Number of unanswered direct writes that extended the file while its old last page may be cached."""
         self._hidden_from = _NEVER
-        """Size of the file before the writes counted in `_hiding`.  Replies report no larger size (rule 8)."""
+        """Size of the file before the writes counted in `_hiding`.  Replies report no larger size.
+
+        Rule hide_extension.
+        """
         self.has_shrunk = False
-        """True if the kernel's size may have shrunk after an unanswered asynchronous write was submitted (rule 31)."""
+        """True if the kernel's size may have shrunk after an unanswered asynchronous write was submitted.
+
+        Rule overtaken_write.
+        """
         self._shrunk_from = 0
         """Size that an asynchronous write may have found before a probe, if more of its requests may follow; or 0."""
 
@@ -150,7 +159,7 @@ class KernelSize:
         self._growing = 0
         """Size in the STORE notification in flight, or 0."""
         self._growth_kept = 0
-        """Size that the STORE in flight guarantees (rule 21).
+        """Size that the STORE in flight guarantees (rule probe_caps_growth).
 
         It equals `_growing`, unless a later reply may have lowered the kernel's size.
         """
@@ -159,7 +168,7 @@ class KernelSize:
         self._drops = 0
         """Counter that advances whenever the kernel may drop or clear pages that a reader still holds."""
         self._drops_awaited = 0
-        """Value of `_drops` at the start of the latest completed grace period (rule 17)."""
+        """Value of `_drops` at the start of the latest completed grace period (rule reader_grace)."""
         self._may_drop_pages = False
         """True if a direct write or a punch has arrived since the last cached write.
 
@@ -178,7 +187,7 @@ class KernelSize:
         self._is_inode_locked = False
         """True while the node holds the inode lock, by delaying the reply to a caller that has taken it."""
         self._is_changing = False
-        """True while a SETATTR or FALLOCATE is pending.  Its caller holds the inode lock (rule 12)."""
+        """True while a SETATTR or FALLOCATE is pending.  Its caller holds the inode lock (rule changer_holds_lock)."""
 
     def successor(self) -> KernelSize:
         """Return the initial state for the node that rejoins after a fence.
@@ -204,33 +213,37 @@ class KernelSize:
         assert self.setter >= 0 or (self._set_size == 0 and self._set_cut == _NEVER)
 
         if need is Need.PAGES:
-            # Rule 2.  The pages are padded with zeros from EOF on, or a probe or SETATTR may still clear them from its
-            # cut on.  If the kernel's size were larger, a reader would take these zeros for data.
+            # Rule padding_waits.  The pages are padded with zeros from EOF on, or a probe or SETATTR may still clear
+            # them from its cut on.  If the kernel's size were larger, a reader would take these zeros for data.
             zeros_from = min(self.size, self._cut())
             if zeros_from < end and zeros_from < self._ceiling():
                 return self._shrink(zeros_from)
-            # Rule 3.  The kernel may clear data past its own size, and a mapping would write those zeros back.
+            # Rule data_waits.  The kernel may clear data past its own size, and a mapping would write those zeros back.
             if self._low < min(end, self.size):
                 return self._grow_for_pages(is_late)
             return Action.ANSWER
 
-        # Rules 1 and 7.  A reply that raised the size would make the kernel clear the gap, so the size grows first.
+        # Rules exact_attributes and grow_before_set.  A reply that raised the size would make the kernel clear the gap,
+        # so the size grows first.
         wanted = min(end, self.shown()) if need is Need.SIZE else self.shown()
         if need is not Need.WRITE and self._low < wanted:
-            # For SET, the caller holds the inode lock.  After a long wait we assume the same, as for lseek(2): rule 13.
+            # For SET, the caller holds the inode lock.  After a long wait we assume the same, as for lseek(2): rule
+            # late_growth.
             return self._grow(need is Need.SET or is_late)
 
         if need is Need.SIZE:
-            # Rule 1.  The kernel will ignore the reply, so a smaller size or a new mode has to arrive by a probe.
+            # Rule exact_attributes.  The kernel will ignore the reply, so a smaller size or a new mode has to arrive by
+            # a probe.
             if self._high > self.size or not self.has_access:
                 return self._shrink(self.size)
             return Action.ANSWER
 
-        # Rule 22.  A probe gave the kernel a small size, and was preempted before it cleared the pages.  If this reply
-        # raised the size now, a program could store to a mapped page, and the probe would then erase that store.
+        # Rule write_awaits_probe.  A probe gave the kernel a small size, and was preempted before it cleared the pages.
+        # If this reply raised the size now, a program could store to a mapped page, and the probe would then erase that
+        # store.
         if self.is_probe_clearing():
             return Action.WAIT
-        # Rule 20.  A STORE that arrived after this reply would undo a truncate.
+        # Rule one_step_at_a_time.  A STORE that arrived after this reply would undo a truncate.
         if need is Need.SET and self._growing:
             return Action.WAIT
         return Action.ANSWER
@@ -240,11 +253,12 @@ class KernelSize:
         action = self._grow(False)
         if not is_late or action is Action.GROW:
             return action
-        # Rule 4.  Growth waits for a thread that is about to clear pages.  That thread may in turn wait for the very
-        # page that this READ keeps locked.  We break the cycle by answering, and drop the page afterwards.
+        # Rule answer_then_drop.  Growth waits for a thread that is about to clear pages.  That thread may in turn wait
+        # for the very page that this READ keeps locked.  We break the cycle by answering, and drop the page afterwards.
         may_be_awaited = self._cut() < _NEVER or self.may_leave_gap()
-        # That is unnecessary if the size is about to rise anyway (rule 8).  It is unsafe after a missed announcement
-        # (rule 28): a program that knows the new size may store to the page, and write-back stops at the kernel's size.
+        # That is unnecessary if the size is about to rise anyway (rule hide_extension).  It is unsafe after a missed
+        # announcement (rule owed_growth): a program that knows the new size may store to the page, and write-back stops
+        # at the kernel's size.
         must_grow_first = self._hiding > 0 or self._growing > 0 or self._low < self._owed
         if may_be_awaited and not must_grow_first:
             return Action.ANSWER | Action.DROP_PAGES
@@ -255,38 +269,42 @@ class KernelSize:
 
         holds_inode_lock: the caller of the pending request holds the inode lock, or is assumed to
         """
-        # Rule 5.  The caller of a SETATTR would later reset the size, and clear the pages that the growth has exposed.
+        # Rule setter_first.  The caller of a SETATTR would later reset the size, and clear the pages that the growth
+        # has exposed.
         if self.setter >= 0:
             return self._lock_inode()
 
-        # Rule 9.  A cached writer finds the old size and is preempted.  The size grows, and a reader fetches the new
-        # data.  The writer then clears its gap, which erases that data.  The inode lock keeps such writers out.
-        # The lock is not needed if a WRITE is pending and our locker waits for the lock: that writer has already
-        # cleared its gap, and the next writer is queued after the locker.
+        # Rule lock_out_writers.  A cached writer finds the old size and is preempted.  The size grows, and a reader
+        # fetches the new data.  The writer then clears its gap, which erases that data.  The inode lock keeps such
+        # writers out.  The lock is not needed if a WRITE is pending and our locker waits for the lock: that writer has
+        # already cleared its gap, and the next writer is queued after the locker.
         is_next_in_line = self._writes > 0 and self._locker is not None and self._locker.is_blocked
-        # Rule 32.  But a cached append puts its data at the stale EOF, where growth would expose it.
+        # Rule append_holds_size.  But a cached append puts its data at the stale EOF, where growth would expose it.
         is_next_in_line = is_next_in_line and not self.is_appending
         if self.may_leave_gap() and not (holds_inode_lock or is_next_in_line or self.is_unreachable):
             return self._lock_inode()
 
         if self._low >= self.shown() or self._growing:
             return Action.WAIT
-        # Rule 18.  Pages that were answered too early may contain cleared bytes, which growth would expose.
+        # Rule drop_before_growth.  Pages that were answered too early may contain cleared bytes, which growth would
+        # expose.
         if self._doomed:
             return Action.WAIT
-        # Rule 20.  The kernel may not have applied the probe's size yet, which would then undo the growth.
+        # Rule one_step_at_a_time.  The kernel may not have applied the probe's size yet, which would then undo the
+        # growth.
         if self.is_probe_clearing():
             return Action.WAIT
         return Action.GROW
 
     def _shrink(self, limit: int) -> Action:
         """Return the next steps toward lowering the kernel's size to `limit`, and delivering the file's `Access`."""
-        # Rule 26.  A probe must not raise the size, so it gives none while the kernel's size may be too small.
+        # Rule grow_before_probe.  A probe must not raise the size, so it gives none while the kernel's size may be too
+        # small.
         if self._low < self.size < self._high and self._cut() == _NEVER:
             return self._grow(False)
 
-        # Rule 9.  A probe would clear the bytes that a writer has just copied into the last page.  The inode lock keeps
-        # writers out, and also proves that earlier writes and SETATTRs have finished raising the size.
+        # Rule lock_out_writers.  A probe would clear the bytes that a writer has just copied into the last page.  The
+        # inode lock keeps writers out, and also proves that earlier writes and SETATTRs have finished raising the size.
         has_writer = self._cached_writers > 0 or self._writes > 0 or self._write_end > 0
         needs_lock = has_writer or self._set_size > limit
         action = self._lock_inode() if needs_lock else Action.WAIT
@@ -305,7 +323,7 @@ class KernelSize:
 
     def may_leave_gap(self) -> bool:
         """Return True if a buffered write may have seen an outdated EOF, and may still zero valid data past it."""
-        is_locked = self._is_inode_locked or self._is_changing  # rule 12
+        is_locked = self._is_inode_locked or self._is_changing  # rule changer_holds_lock
         return self._cached_writers > 0 and self._promised < self.size and not is_locked
 
     def has_pending_append(self) -> bool:
@@ -315,7 +333,7 @@ class KernelSize:
     def would_expose(self, size: int) -> bool:
         """Return True if giving the kernel `size` could expose cleared bytes in a page that is not dropped yet.
 
-        An extending truncate waits until this is False (rule 19).
+        An extending truncate waits until this is False (rule drop_before_truncate).
         """
         return self._doomed > 0 and size > self._low
 
@@ -327,12 +345,15 @@ class KernelSize:
         """Return the size to put in replies.
 
         After an extending direct write, this remains the old size until the zero-padded old last page has left the
-        cache (rule 8).
+        cache (rule hide_extension).
         """
         return min(self.size, self._hidden_from)
 
     def is_exact(self) -> bool:
-        """Return True if the kernel certainly has the file's size, so that a reply cannot change it (rule 1)."""
+        """Return True if the kernel certainly has the file's size, so that a reply cannot change it.
+
+        Rule exact_attributes.
+        """
         return self._low == self.size == self._ceiling()
 
     def is_expected(self) -> bool:
@@ -354,8 +375,8 @@ class KernelSize:
     def grace_period(self, size: int) -> int:
         """Return 0 if the kernel may get `size` now, otherwise a token to pass to `readers_ran` after the wait.
 
-        Rule 17: a reader takes a reference to the padded last page, and is preempted before it reads the size.  The
-        page is dropped, and the size grows.  The reader then copies the padding as if it were data.
+        Rule reader_grace: a reader takes a reference to the padded last page, and is preempted before it reads the
+        size.  The page is dropped, and the size grows.  The reader then copies the padding as if it were data.
         """
         if size > self._low and self._drops > self._drops_awaited:
             return self._drops
@@ -416,7 +437,10 @@ class KernelSize:
             self.size = max(self.size, size)
 
     def growth_missed(self) -> None:
-        """Record that the node responded to an announcement although the kernel did not get the size (rule 28)."""
+        """Record that the node responded to an announcement although the kernel did not get the size.
+
+        Rule owed_growth.
+        """
         self._owed = self.size
 
     def lock_revoked(self) -> None:
@@ -459,7 +483,7 @@ class KernelSize:
 
     def size_requested(self) -> int:
         """Record a request that needs the file's size, and return the size that the kernel must reach for it."""
-        # Rule 16.  An unfinished write may have raised the kernel's size since the last probe read it.
+        # Rule probe_again.  An unfinished write may have raised the kernel's size since the last probe read it.
         self._may_rise_to(self._ceiling())
         return self.shown()
 
@@ -531,8 +555,9 @@ class KernelSize:
         self._writes += 1
         self._writer = thread
         self.is_appending = appends and not is_direct
-        # Rule 17.  A reader takes the padded last page, and the kernel removes that page at the end of a direct write.
-        # A cached write would extend the file in a new page.  It holds the inode lock, so the removal is complete.
+        # Rule reader_grace.  A reader takes the padded last page, and the kernel removes that page at the end of a
+        # direct write.  A cached write would extend the file in a new page.  It holds the inode lock, so the removal is
+        # complete.
         if self._may_drop_pages and not is_direct:
             self._drops += 1
         self._may_drop_pages = is_direct
@@ -548,8 +573,8 @@ class KernelSize:
         # A synchronous write holds the inode lock, so all requests of earlier asynchronous ones have arrived.
         if self._shrunk_from and (end > self._shrunk_from or not may_be_async) and not self.is_probe_clearing():
             self._shrunk_from = 0
-        # Rule 31.  A program submits an asynchronous write within the kernel's size, and a truncate or a probe then
-        # lowers that size.  The write extends the file again, but the kernel's size stays where it is.
+        # Rule overtaken_write.  A program submits an asynchronous write within the kernel's size, and a truncate or a
+        # probe then lowers that size.  The write extends the file again, but the kernel's size stays where it is.
         if may_be_async and self.setter >= 0:
             # The setter took the inode lock while this write was pending, so the write is certainly asynchronous.
             return
@@ -559,7 +584,10 @@ class KernelSize:
         self._may_rise_to(end)
 
     def hide(self, old_size: int) -> None:
-        """Show `old_size` in replies until the direct write that has just extended the file is answered (rule 8)."""
+        """Show `old_size` in replies until the direct write that has just extended the file is answered.
+
+        Rule hide_extension.
+        """
         self._hiding += 1
         self._hidden_from = min(self._hidden_from, old_size)
 
@@ -625,13 +653,16 @@ class KernelSize:
 
         None means that no size is safe.  The kernel must then ignore the reply, and the probe only reads the size back.
         """
-        # Rule 9.  Without the lock, the kernel would also clear bytes that a writer has just copied into the last page.
+        # Rule lock_out_writers.  Without the lock, the kernel would also clear bytes that a writer has just copied into
+        # the last page.
         has_no_writer = not self._cached_writers and not self._writes
         is_safe = self._is_inode_locked or has_no_writer
-        # Rule 23.  The probe can give no more than `_low`.  That would undo a write that has raised the kernel's size.
+        # Rule probe_spares_write.  The probe can give no more than `_low`.  That would undo a write that has raised the
+        # kernel's size.
         may_undo_write = self._low < min(self.size, self._ceiling())
         if not is_safe or may_undo_write:
-            # Rule 11.  An unchanged size clears nothing, so a new mode or owner need not wait for a blocked writer.
+            # Rule same_size_probe.  An unchanged size clears nothing, so a new mode or owner need not wait for a
+            # blocked writer.
             return self.size if self.is_exact() else None
 
         probe.cut = min(self.size, self._low)
@@ -660,7 +691,8 @@ class KernelSize:
         if probe is self._locker:
             self._locker = None
         self._is_inode_locked = False
-        # Rule 10.  The lock may now pass to an lseek(2) that is ahead of our blocked locker, so it may still be busy.
+        # Rule caller_holds_lock.  The lock may now pass to an lseek(2) that is ahead of our blocked locker, so it may
+        # still be busy.
         self.is_lock_busy = self._locker is not None and self._locker.is_blocked
 
     def probe_returned(self, probe: Probe, found: tuple[int, int, int, int, int] | None, has_arrived: bool) -> None:
@@ -678,7 +710,7 @@ class KernelSize:
             if probe.cut < _NEVER:
                 self._drops += 1
             if found is not None:
-                # Rule 24.  A write may have raised the kernel's size after the probe read it.
+                # Rule stale_readback.  A write may have raised the kernel's size after the probe read it.
                 self._high = min(self._high, max(found[0], probe.raised))
                 self.has_access = _covers(found[1:], self._access)
 
@@ -687,9 +719,10 @@ class KernelSize:
         self._low = min(self._low, size)
         self._promised = min(self._promised, size)
         self._failed_low = min(self._failed_low, size)
-        # Rule 21.  The kernel may apply this size after the STORE that is in flight.
+        # Rule probe_caps_growth.  The kernel may apply this size after the STORE that is in flight.
         self._growth_kept = min(self._growth_kept, size)
-        # Rule 25.  A SETATTR clears from the smaller of its own size and the size that it finds, which may be this one.
+        # Rule probe_lowers_cut.  A SETATTR clears from the smaller of its own size and the size that it finds, which
+        # may be this one.
         if self.setter >= 0:
             self._set_cut = min(self._set_cut, size)
 

@@ -49,8 +49,8 @@ from typing import Any, Protocol
 import outcome
 import trio
 
+from scoutfs.host.scheduling import offload_watched
 from scoutfs.host.workers import THREADS_MAX, Tier, offload, start_in_thread
-from scoutfs.mount.fuse.notify import offload_watched
 from scoutfs.mount.fuse.protocol import Request, node_of
 from scoutfs.mount.host.syscalls import Probed, Refreshed
 
@@ -140,10 +140,12 @@ class OwnCalls:
         return await offload(self._recording(call, function), tier=tier)
 
     def start[Result](
-        self, call: OwnCall, function: Callable[[], Result], ended: Callable[[outcome.Outcome[Result]], object]
+        self, call: OwnCall, function: Callable[[int], Result], ended: Callable[[outcome.Outcome[Result]], object]
     ) -> None:
-        """Start such a function, and later call `ended` with its outcome in the event loop."""
-        start_in_thread(self._recording(call, function), ended, [], Tier.REQUEST_CALL)
+        """Start such a function with the ID of its thread.  Call `ended` with its outcome in the event loop."""
+        start_in_thread(
+            self._recording(call, lambda: function(threading.get_native_id())), ended, [], Tier.REQUEST_CALL
+        )
 
     async def refresh_attributes(self, purpose: Purpose, ino: int, state: object = None) -> Refreshed | None:
         """Make the kernel request the attributes of an inode; return those that it has then, or None."""

@@ -541,6 +541,11 @@ class PageCacheInvalidator:
         self.defer(drop)
         await self._notifications.begin_invalidation(ino, start, end - start)
 
+    async def wait_for_discards(self, ino: int) -> None:
+        """Wait for the invalidations that `discard` has started so far."""
+        for dropped in list(self.discarding.get(ino, ())):
+            await dropped.wait()
+
     def defer(self, invalidate: Callable[[], Awaitable[None]]) -> None:
         """Run a step in the background, because it may block on pending requests."""
         self._deferred.append(invalidate)
@@ -659,7 +664,7 @@ class PageCacheInvalidator:
             group.admits_programs = admits_programs
 
     async def _drop(self, pages: _Pieces, dropped: trio.Event) -> None:
-        """Invalidate the ranges, and set `dropped`.  Kernel-caches §6, rules 15 and 17, rely on these records."""
+        """Invalidate the ranges, and set `dropped`.  Rules drop_refills and reader_grace, rely on these records."""
         additions = [found.pages().additions for found, *_ in pages]
         for found, *_ in pages:
             found.count_invalidation(1)

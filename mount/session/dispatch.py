@@ -11,6 +11,7 @@ from typing import Any, NoReturn
 
 import trio
 
+from scoutfs.client.volume.retry import Soon, after, call, settled, then
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.caller import Capability
 from scoutfs.files.quota_ledger import Account
@@ -27,6 +28,7 @@ from scoutfs.mount.fuse.free_space import SpaceNow
 from scoutfs.mount.fuse.handlers import Files, Ioctl, OpenedDirectory, OpenedFile
 from scoutfs.mount.fuse.init_flags import DIRECT_IO_ALLOW_MMAP, HAS_EXPIRE_ONLY, MAX_WRITE, MINOR_OF_6_16, init_reply
 from scoutfs.mount.fuse.lane import Lane
+from scoutfs.mount.fuse.load import Load
 from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, OpenReply, Request
 from scoutfs.mount.fuse.spool import Spool, Spooled
@@ -142,7 +144,7 @@ class Operations:
     backlog: None starts requests in the order of their arrival
     spool: None keeps the data of all writes in memory
     ioctls: handlers of ioctl(2) by request number
-    mapped: see `Dispatcher.mapped`
+    mapped, load: see `Dispatcher`
     retiring: see `Retirement.entry`
     lost_changes: changes that fences have discarded
     oldest_write: see `VolumeAccess.oldest_write`
@@ -170,6 +172,7 @@ class Operations:
         spool: Spool | None = None,
         ioctls: Mapping[int, Ioctl] | None = None,
         mapped: object = False,
+        load: Load | None = None,
         retiring: Callable[[Request], Entry | None] = lambda request: None,
         lost_changes: LostChanges | None = None,
         oldest_write: Callable[[], float | None] = lambda: None,
@@ -207,10 +210,20 @@ class Operations:
         os.set_blocking(fuse, False)
         names = control.FIRST_INO, control.NAME
         self.raw_handler = Dispatcher(
-            fuse, MAX_WRITE, self._handlers, names, self.inflight, errors, self.direct, backlog, spool, unanswered.lane
+            fuse,
+            MAX_WRITE,
+            self._handlers,
+            names,
+            self.inflight,
+            errors,
+            self.direct,
+            backlog,
+            spool,
+            unanswered.lane,
+            mapped=mapped,
+            root_guard=files.root,
+            load=load,
         )
-        self.raw_handler.root_guard = files.root
-        self.raw_handler.mapped = mapped
         self.latencies = self.raw_handler.latencies
         self._open = self.raw_handler.handles
 
@@ -295,20 +308,21 @@ class Operations:
             _refuse(errno.EIO)  # the file was opened before the rejoin
         return file.read(offset, size, pages=request.pages, pid=request.pid, uid=request.uid)
 
-    def write(self, fh: int, offset: int, data: Buffer | Spooled, request: Request) -> Awaitable[int]:
+    def write(self, fh: int, offset: int, data: Buffer | Spooled, request: Request) -> Soon[int]:
         file: OpenedFile | None = self._open.get(fh)
         if file is None:
             _refuse(errno.EIO)
         written = file.write(offset, data, request)
         return self._write_back(written, request.ino) if request.pages else written
 
-    async def _write_back(self, written: Awaitable[int], ino: int) -> int:
+    async def _write_back(self, written: Soon[int], ino: int) -> int:
         """Await the write-back of mapped pages, and record them as lost if it fails because of a fence.
 
         The kernel records that error only in its inode, which is retired before the rejoin.
         """
         try:
-            return await written
+            count: int = await settled(written)
+            return count
         except OSError, ScoutfsError:
             if self.errors.has_ended():
                 self.lost_changes.add(ino)
@@ -353,29 +367,22 @@ class Operations:
         if self.directory_locks is None and self.files.keeps_listings:
             # After one ENOSYS, the kernel opens directories without a request, and caches their listings.
             _refuse(errno.ENOSYS)
-        return await self.files.opendir(ino, request) if ino < control.FIRST_INO else None, OpenReply()
+        return await settled(call(self.files.opendir, ino, request)) if ino < control.FIRST_INO else None, OpenReply()
 
-    async def readdir(self, ino: int, fh: int, start: int, size: int, request: Request) -> Buffer:
+    def readdir(self, ino: int, fh: int, start: int, size: int, request: Request) -> Soon[Buffer]:
         if ino >= control.FIRST_INO:
-            return await self.control.readdir(ino, start, size, request)
+            return self.control.readdir(ino, start, size, request)
         directory = self._open.get(fh)
         if directory is None or isinstance(directory, Claim):
-            directory = await self.files.opendir(ino, request)
-        reply = DirectoryReply(size)
-        await directory.readdir(start, reply)
-        return reply.contents()
+            directory = self.files.opendir(ino, request)
+        return then(directory, partial(_listed, start, size))
 
     def releasedir(self, fh: int, request: Request) -> None:
         if isinstance(claim := self._open.pop(fh, None), Claim):
             claim.close()
 
-    async def listxattr(self, ino: int, request: Request) -> bytes:
-        names = [] if ino >= control.FIRST_INO else await self.files.listxattr(ino, request)
-        hidden = {name for name in names if name.startswith(b"trusted.")}
-        if hidden and not known_caller(request).capabilities & Capability.SYS_ADMIN:
-            # The kernel would not let this caller read them, so `rsync -X` and `cp --preserve=xattr` would fail.
-            names = [name for name in names if name not in hidden]
-        return b"".join(name + b"\0" for name in names)
+    def listxattr(self, ino: int, request: Request) -> Soon[bytes]:
+        return b"" if ino >= control.FIRST_INO else then(self.files.listxattr(ino, request), partial(_visible, request))
 
     def open_files(self) -> list[int]:
         """Return the inode numbers of the volume's open files.  Those that may have dirty pages come last."""
@@ -403,6 +410,22 @@ class Operations:
             request.ino == dir_ino or (request.name == "rename" and request.arguments[0].new_dir == dir_ino)
             for request in self.inflight.pending()
         )
+
+
+def _listed(start: int, size: int, directory: OpenedDirectory) -> Soon[Buffer]:
+    reply = DirectoryReply(size)
+    return after(directory.readdir(start, reply), reply.contents)
+
+
+def _visible(request: Request, names: list[bytes]) -> bytes:
+    """Return the reply to a LISTXATTR, with the names that its caller may see."""
+    if not names:
+        return b""
+    hidden = {name for name in names if name.startswith(b"trusted.")}
+    if hidden and not known_caller(request).capabilities & Capability.SYS_ADMIN:
+        # The kernel would not let this caller read them, so `rsync -X` and `cp --preserve=xattr` would fail.
+        names = [name for name in names if name not in hidden]
+    return b"".join(name + b"\0" for name in names)
 
 
 def _refuse(number: int, *arguments: object) -> NoReturn:

@@ -16,13 +16,14 @@ import trio
 from scoutfs.client.node_lifecycle import RETRY_INTERVAL
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.inode import SIZE_MAX
+from scoutfs.files.namespace.directory import entry_ino
+from scoutfs.files.store import read_lock
 from scoutfs.host.quoting import shown
 from scoutfs.host.workers import offload
 from scoutfs.log import RepeatFilter
 from scoutfs.mount.callers.threads import all_threads
 from scoutfs.mount.file_locks.lost import LockedFiles, LostLocks, holders_text
 from scoutfs.mount.fuse.notify import BlockingNotifications
-from scoutfs.mount.handlers.lookup import entry_ino, read_lock
 from scoutfs.mount.handlers.open_file import ReadWriteOpenFile
 from scoutfs.mount.session.access import VolumeAccess
 from scoutfs.mount.session.carried_state import Loss

@@ -12,11 +12,12 @@ import trio
 
 from scoutfs.client.node_lifecycle import Departure, Step
 from scoutfs.errors import ScoutfsError
+from scoutfs.host.service_manager import notify_service_manager
 from scoutfs.host.workers import Tier, offload
 from scoutfs.log import Log
 from scoutfs.mount.control.control_dentry import ControlDentry
 from scoutfs.mount.control.listener import ControlListener
-from scoutfs.mount.host.daemonize import ExitCode, notify_service_manager
+from scoutfs.mount.host.daemonize import ExitCode
 from scoutfs.mount.host.syscalls import AttachError
 from scoutfs.mount.session.access import VolumeAccess
 from scoutfs.mount.session.kernel_connection import KernelConnection

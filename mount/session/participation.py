@@ -204,8 +204,8 @@ class ClusterParticipation:
             counters=counters,
             dial=self._shared_keys.dial,
             proofs=proofs,
+            is_confirmed_dead=self._is_confirmed_dead,
         )
-        self.client.is_confirmed_dead = self._is_confirmed_dead
         self._membership = Membership(
             volume, self.client, handle, options, self._shared_keys, self._change_keys, log, role
         )

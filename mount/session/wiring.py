@@ -144,11 +144,11 @@ def build_node(
         backlog=Backlog(access.buffers, access.waiters.limited_reads),
         spool=Spool(mounts_directory(), log, return_freed_memory),
         mapped=access.mapped,
+        load=carried.load,
         retiring=retirement.entry,
         lost_changes=carried.lost_changes,
         oldest_write=access.oldest_write,
     )
-    operations.raw_handler.load = carried.load
     frontend = Frontend(mount, access, operations, retirement)
 
     # The end after a fence.

@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+from functools import lru_cache
 from typing import Any
 
 import trio
@@ -84,7 +85,12 @@ class ReadWriteAccess:
         self._client = VolumeClient(prepared.volume, client, log, self._use_of)
         self._background = Background(self._client, log)
         self.cache = KernelInodeCache(
-            self._client, kernel.notifications, kernel.own_calls, self._end_loans, kernel.device
+            self._client,
+            kernel.notifications,
+            kernel.own_calls,
+            self._end_loans,
+            kernel.device,
+            lambda: self.files.root.is_in_doubt(),
         )
         self.project_account = ProjectSpace(self._client).account
         self.files = ReadWriteFiles(
@@ -252,4 +258,9 @@ class ReadWriteAccess:
 
     def _preallocation(self) -> Preallocation:
         options = self._options
-        return Preallocation(options["data_prealloc_blocks"], bool(options["data_prealloc_contig_only"]))
+        return _preallocation(options["data_prealloc_blocks"], options["data_prealloc_contig_only"])
+
+
+@lru_cache(maxsize=1)  # each write asks for it
+def _preallocation(blocks: int, contig_only: int) -> Preallocation:
+    return Preallocation(blocks, bool(contig_only))

@@ -191,7 +191,8 @@ def set_acl(batch: WriteBatch, ino: int, name: bytes, value: bytes | None, calle
             mode &= ~stat.S_ISGID
         versions.set_mode(inode, mode)
         acl = acl if len(acl) > BASE_ENTRIES else None
-    _store(batch, inode, name, acl)
+    if acl is not None or inode.next_xattr_id:
+        _store(batch, inode, name, acl)
     set_changed(batch, inode)
 
 

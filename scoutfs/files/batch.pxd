@@ -14,7 +14,7 @@ cdef class ItemChange:
 
 @cython.final
 cdef class WriteBatch:
-    cdef readonly object now, store, transaction, space, quotas
+    cdef readonly object context, now, store, transaction, space, quotas
     cdef readonly uint64_t seq
     cdef readonly int fmt_vers
     cdef object _locks, _progress

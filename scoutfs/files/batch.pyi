@@ -51,6 +51,7 @@ class WriteBatch:
     seq: sequence number of the open transaction
     """
 
+    context: OperationContext
     now: int
     seq: int
     fmt_vers: int
@@ -72,6 +73,9 @@ class WriteBatch:
 
     def discard(self) -> None:
         """Abandon the batch, and give the blocks that it allocated back to the allocator."""
+
+    def restart(self) -> None:
+        """Discard all changes so far, so that the operation can begin again in another way."""
 
     def need(self, request: LockRequest) -> None:
         """Check that a lock is held.  Raises LocksNeeded, listing all locks that the operation has needed so far."""

@@ -69,7 +69,7 @@ cdef class WriteBatch:
     def __cinit__(self, context, now):
         self.store, self._locks, self.transaction = context[0], context[1], context[2]
         self.space, self.quotas, self.fmt_vers = context[3], context[4], context[5]
-        self._progress = context[6]
+        self.context, self._progress = context, context[6]
         self.now, self.seq = now, self.transaction.seq
         self._asked, self._changes, self._inodes = {}, {}, {}
         self._allocated = self._writes = self._afterwards = ()
@@ -111,6 +111,11 @@ cdef class WriteBatch:
         for blkno, count in reversed(self._allocated):
             self.space.give_back(blkno, count)
         self._allocated = ()
+
+    def restart(self):
+        self.discard()
+        self._changes, self._inodes, self._keys = {}, {}, None
+        self._writes = self._afterwards = ()
 
     # Locks
 

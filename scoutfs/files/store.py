@@ -47,6 +47,9 @@ if TYPE_CHECKING:
     from scoutfs.files.inode_item import InodeItem
 
 
+_READ = LockMode.READ
+
+
 class LockClass(IntEnum):
     """Classes of locks, in lock order (spec 05 §1.2)."""
 
@@ -277,6 +280,11 @@ def inode_request(group: int, mode: LockMode = LockMode.WRITE) -> LockRequest:
     first = group * LOCK_GROUP
     end = key_of(Zone.FS, first + LOCK_GROUP - 1, 255, NUMBER_MAX, NUMBER_MAX, 255)
     return LockRequest(LockClass.INODES, key_of(Zone.FS, first, 0, 0, 0, 0), end, mode)
+
+
+def read_lock(ino: int) -> LockRequest:
+    """Return the request for a read lock on the group of an inode."""
+    return inode_request(ino // LOCK_GROUP, _READ)
 
 
 @lru_cache(maxsize=64)

@@ -9,6 +9,7 @@ The modules:
     event_loop                         stalls of the event loop, and turns for long requests
     scheduling                         the scheduler state of a thread
     memory, mount_table                this process's memory limit, and this host's mounts
+    service_manager                    messages to systemd
     paths                              locations of the files that nodes and daemons share
     addresses                          this host's IP addresses
     sockets, lines                     Unix sockets, and the messages sent over them

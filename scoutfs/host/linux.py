@@ -24,15 +24,17 @@ _SYS_MOUNT_SETATTR = 442
 
 _OPEN_TREE_CLONE = 1
 _MOUNT_ATTR_RDONLY = 1
-_AT_FDCWD = -100
-_AT_EMPTY_PATH = 0x1000
-_LIBC = ctypes.CDLL(None, use_errno=True)
+AT_FDCWD = -100
+AT_EMPTY_PATH = 0x1000
+AT_STATX_DONT_SYNC = 0x4000
+LIBC = ctypes.CDLL(None, use_errno=True)
+"""The C library, for the few callers that pass their own structures."""
 _MFD_CLOEXEC = 1
 _M_ARENA_MAX = -8
-_SYNC_FILE_RANGE_WRITE = 2
+SYNC_FILE_RANGE_WRITE = 2
 _SYNC_FILE_RANGE_WRITE_AND_WAIT = 7
 _PUNCH_HOLE_KEEP_SIZE = 3
-_MNT_DETACH = 2
+MNT_DETACH = 2
 _RWF_DSYNC = 2
 _PY_BUFFER = struct.Struct("PPnniiPPPPP")
 """`Py_buffer` of Python's stable ABI.  It begins with the address, the owner and the length in bytes."""
@@ -81,7 +83,7 @@ def ioctl(fd: int, number: int, address: int) -> int:
 
 def write_back(fd: int, offset: int, length: int, *, wait: bool) -> None:
     """Start writing the dirty pages in a byte range of a file; see sync_file_range(2).  It makes nothing durable."""
-    flags = _SYNC_FILE_RANGE_WRITE_AND_WAIT if wait else _SYNC_FILE_RANGE_WRITE
+    flags = _SYNC_FILE_RANGE_WRITE_AND_WAIT if wait else SYNC_FILE_RANGE_WRITE
     _call("sync_file_range", fd, ctypes.c_int64(offset), ctypes.c_int64(length), flags)
 
 
@@ -130,7 +132,7 @@ def mount(source: str, directory: str, kind: str, flags: int, data: str) -> None
 
 def detach(directory: str) -> None:
     """Unmount the topmost mount at a directory lazily; see umount2(2)."""
-    _call("umount2", os.fsencode(directory), _MNT_DETACH)
+    _call("umount2", os.fsencode(directory), MNT_DETACH)
 
 
 def open_by_handle(mount: int, type: int, handle: bytes, flags: int) -> int:
@@ -140,13 +142,13 @@ def open_by_handle(mount: int, type: int, handle: bytes, flags: int) -> int:
 
 def clone_mount(directory: str) -> int:
     """Return a descriptor for a detached clone of a mount.  Using the clone does not keep the real mount busy."""
-    return _call("syscall", _SYS_OPEN_TREE, _AT_FDCWD, os.fsencode(directory), _OPEN_TREE_CLONE | os.O_CLOEXEC)
+    return _call("syscall", _SYS_OPEN_TREE, AT_FDCWD, os.fsencode(directory), _OPEN_TREE_CLONE | os.O_CLOEXEC)
 
 
 def make_clone_writable(clone: int) -> None:
     """Clear the `ro` flag that a result of `clone_mount` has inherited.  A read-only filesystem stays read-only."""
     attributes = struct.pack("4Q", 0, _MOUNT_ATTR_RDONLY, 0, 0)
-    _call("syscall", _SYS_MOUNT_SETATTR, clone, b"", _AT_EMPTY_PATH, attributes, len(attributes))
+    _call("syscall", _SYS_MOUNT_SETATTR, clone, b"", AT_EMPTY_PATH, attributes, len(attributes))
 
 
 def punch_hole(fd: int, offset: int, length: int) -> None:
@@ -176,7 +178,7 @@ def _io_vector(data: bytes | bytearray | memoryview) -> Iterator[bytes]:
 
 
 def _call(name: str, *arguments: int | bytes | ctypes.c_int64) -> int:
-    function = getattr(_LIBC, name, None)
+    function = getattr(LIBC, name, None)
     if function is None:
         raise OSError(errno.ENOSYS, f"the C library has no {name}")
     # Pass integers as longs, because variadic functions read whole registers.

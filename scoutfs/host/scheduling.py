@@ -3,14 +3,19 @@
 Never read /proc/PID/stat here.  That read waits for an execve(2), which may itself be waiting for us to close a file.
 """
 
+import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any
 
-from scoutfs.host.workers import start_job
+import trio
 
+from scoutfs.host.workers import Tier, offload, start_job
+
+_BLOCKED_POLL = 0.001
 _PATIENCE = 0.01, 0.02, 0.05, 0.2, 1.0
 """Timeout in seconds for each successive attempt to read a thread's status."""
 
@@ -68,3 +73,30 @@ def _read(tid: int, name: str) -> bytes:
             return file.read() or b""
     except OSError:
         return b""
+
+
+async def offload_watched[Result](
+    function: Callable[[int], Result],
+    blocked: Callable[[], None],
+    limiter: trio.CapacityLimiter,
+    tier: Tier = Tier.REQUEST,
+) -> Result:
+    """Run `function` in a thread, passing it the thread's ID.  Call `blocked` once if that thread blocks."""
+    thread = 0
+
+    def run() -> Result:
+        nonlocal thread
+        thread = threading.get_native_id()
+        return function(thread)
+
+    async def watch() -> None:
+        await trio.sleep(_BLOCKED_POLL)
+        while not is_blocked(thread):
+            await trio.sleep(_BLOCKED_POLL)
+        blocked()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(watch)
+        result = await offload(run, limiter=limiter, tier=tier)
+        nursery.cancel_scope.cancel()
+    return result

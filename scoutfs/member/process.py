@@ -38,7 +38,7 @@ from scoutfs.quorum.agent import Agent, bind_socket
 from scoutfs.quorum.blocks import update_block
 from scoutfs.quorum.leaders import dead_leader
 from scoutfs.quorum.led_server import ServerStatus
-from scoutfs.quorum.roster import MemberWatch, may_resume, running_rids
+from scoutfs.quorum.roster import may_resume, running_rids
 from scoutfs.quorum.status import Exchange, QuorumStatus
 from scoutfs.quorum.suspicion import DurableDoubt
 from scoutfs.quorum.timeouts import HEARTBEAT_TIMEOUT_DEFAULT_MS
@@ -89,10 +89,6 @@ class MemberServer(Protocol):
     config: QuorumConfig
     limits: Limits
     may_serve: bool
-    members: Callable[[], MemberWatch]
-    on_fenced: Callable[[int], None]
-    on_reconfigured: Callable[[QuorumConfig], None]
-    on_hand_over: Callable[[int], None]
     last_received: Mapping[int, Exchange]
 
     @property
@@ -109,6 +105,7 @@ class ServerSetup:
 
     make_fences: called in the server's event loop with a nursery, each time that the server starts
     on_status: receives each new status of the server; may be called from any thread
+    agent: returns the agent that starts the server, which is created after it
     """
 
     volume: Volume
@@ -120,6 +117,7 @@ class ServerSetup:
     counters: Counters
     make_fences: Callable[[trio.Nursery], FenceRequests]
     on_status: Callable[[ServerStatus], None]
+    agent: Callable[[], Agent]
 
 
 ServerFactory = Callable[[ServerSetup], MemberServer]
@@ -140,6 +138,10 @@ def server_thread(setup: ServerSetup) -> MemberServer:
         keepalive_ms=setup.options.tcp_keepalive_timeout_ms,
         merge_wait_ms=setup.options.log_merge_wait_timeout_ms,
         keys=setup.options.keys,
+        members=lambda: setup.agent().watch,
+        on_fenced=lambda rid: setup.agent().node_fenced(rid),
+        on_reconfigured=lambda config: setup.agent().reconfigure(config),
+        on_hand_over=lambda slot: setup.agent().hand_over(slot),
     )
 
 
@@ -292,6 +294,7 @@ class _Member:
                 self._counters,
                 self._make_fences,
                 partial(self._on_server_status, token),
+                lambda: self._agent,
             )
         )
         self._server.limits = self._options.limits
@@ -312,10 +315,6 @@ class _Member:
             dead=dead | {self._rid},
             keys=self._options.keys,
         )
-        self._server.members = lambda: self._agent.watch
-        self._server.on_fenced = self._agent.node_fenced
-        self._server.on_reconfigured = self._agent.reconfigure
-        self._server.on_hand_over = self._agent.hand_over
 
     async def _take_part(self, stream: trio.SocketStream) -> None:
         """Run the agent until it has left or failed, then stop the server.  Raises ScoutfsError if it cannot start."""

@@ -8,6 +8,8 @@ concludes that the block is corrupt if the root has not changed.
 import errno
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any, cast
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import LARGE_BLOCK_SIZE, BlockError, Magic, Ref, verify_block
@@ -19,6 +21,7 @@ from scoutfs.storage.device import Device
 DEFAULT_CACHE_BYTES = scaled(32 << 20)
 """Default size of a reader's block cache, in bytes."""
 
+_DATA_BLOCKS = "data blocks"
 _LEAF_ITEM_COST = 184
 """Bytes of memory for an item of a decoded leaf, excluding the bytes of its value: three objects and four pointers."""
 _PARENT_ITEM_COST = 232
@@ -50,14 +53,25 @@ class DamagedBlock(ScoutfsError):
 
 
 class NotCached(Exception):
-    """Cache miss at a time when the reader is not allowed to block; see `BlockReader.only_cached`."""
+    """Cache miss at a time when the reader is not allowed to block; see `BlockReader.only_cached`.
+
+    key, read: what is missing, and the function that reads it, for `BlockReader.pin`
+    """
+
+    may_use_thread = True
+    """False if the function that has missed cannot be repeated in a thread."""
+
+    def __init__(self, key: object = None, read: Callable[[], object] | None = None) -> None:
+        super().__init__(key)
+        self.key = key
+        self.read = read
 
 
 class NotFetched(NotCached):
     """Cache miss that a read of the block `ref` into `BlockReader.fetched` would resolve."""
 
-    def __init__(self, ref: Ref) -> None:
-        super().__init__(ref)
+    def __init__(self, ref: Ref, read: Callable[[], object] | None = None) -> None:
+        super().__init__(ref, read)
         self.ref = ref
 
 
@@ -81,6 +95,8 @@ class BlockReader:
         """True if the reader may block on the device.  While it is False, a cache miss raises NotCached."""
         self.fetched: dict[Ref, bytes] = {}
         """Unverified blocks that a `BlockFetcher` has read.  It may change them while a thread uses this reader."""
+        self.pinned: dict[object, Any] = {}
+        """Results and errors of `pin`, which stand in for the device while `may_read` is False."""
         self.report_damage: Callable[[str], None] = lambda text: None
         """Callback that reports corrupt values that an update has skipped.  Retrying the update reports them again."""
 
@@ -94,9 +110,24 @@ class BlockReader:
 
     def read_data_blocks(self) -> int:
         """Read the volume's current number of data blocks.  Raises NotCached, and errors from `VolumeSizes`."""
-        if not self.may_read:
-            raise NotCached
-        return self.device.sizes.read_data_blocks()
+        if self.may_read:
+            return self.device.sizes.read_data_blocks()
+        if _DATA_BLOCKS not in self.pinned:
+            raise NotCached(_DATA_BLOCKS, self.read_data_blocks)
+        return cast(int, self._from_pinned(_DATA_BLOCKS))
+
+    def pin(self, missing: NotCached) -> None:
+        """Do the read that a function has missed, so that its next run gets the result or the error.  Blocks."""
+        assert missing.read is not None
+        try:
+            self.pinned[missing.key] = missing.read()
+        except ScoutfsError as error:
+            self.pinned[missing.key] = error
+
+    def _from_pinned(self, key: object) -> object:
+        if isinstance(result := self.pinned[key], ScoutfsError):
+            raise result
+        return result
 
     def read(self, ref: Ref, magic: Magic, kind: str) -> bytes:
         """Return the raw 64 KiB block that `ref` refers to, after checking its crc, magic, fsid, blkno and seq.
@@ -153,16 +184,18 @@ class BlockReader:
     def _verified(self, ref: Ref, magic: Magic, kind: str) -> bytes:
         """Read and verify a block.  Retries once, because a read that races with a write may return torn data."""
         name = self.name(ref, kind)
+        if ref in self.pinned and not self.may_read:
+            return cast(bytes, self._from_pinned(ref))
         fetched = self.fetched.pop(ref, None)
         if fetched is None and not self.may_read:
-            raise NotFetched(ref)
+            raise NotFetched(ref, partial(self._verified, ref, magic, kind))
         if ref.blkno <= 0 or not self.is_metadata(ref.blkno):
             raise StaleBlockError(f"{name}: blkno is beyond the end of the device")
         if fetched is not None:
             with suppress(BlockError):
                 return self._checked(fetched, ref, magic, name)
         if not self.may_read:
-            raise NotCached
+            raise NotCached(ref, partial(self._verified, ref, magic, kind))
         try:
             return self._read_once(ref, magic, name)
         except BlockError:

@@ -126,6 +126,9 @@ class ServerThread:
     on_status: called in the server's thread with each new status; like `log`, it must be thread-safe and not block
     keepalive_ms: see `scoutfs.network.connection.configure`; may be changed at any time
     merge_wait_ms: see `VolumeRequests`; may be changed at any time
+    members: returns the agent's view of the members, with `time.monotonic` times; must be thread-safe
+    on_fenced, on_reconfigured, on_hand_over: called in the server's thread with the rid of each node that it fences,
+        with each quorum configuration that it commits, and with the slot that should lead next
     """
 
     def __init__(
@@ -143,7 +146,15 @@ class ServerThread:
         keepalive_ms: int = KEEPALIVE_DEFAULT_MS,
         merge_wait_ms: int = MERGE_WAIT_DEFAULT_MS,
         keys: CurrentKeys | None = None,
+        members: Callable[[], MemberWatch] = MemberWatch,
+        on_fenced: Callable[[int], None] = lambda rid: None,
+        on_reconfigured: Callable[[QuorumConfig], None] = lambda config: None,
+        on_hand_over: Callable[[int], None] = lambda slot: None,
     ) -> None:
+        self.members = members
+        self.on_fenced = on_fenced
+        self.on_reconfigured = on_reconfigured
+        self.on_hand_over = on_hand_over
         self.volume = volume
         self.config = config
         self.slot = slot
@@ -161,14 +172,7 @@ class ServerThread:
         """Gate for startup: while False, a starting server waits before it fences or writes anything."""
         self.last_received: Mapping[int, Exchange] = {}
         """The last datagram that the member received from each slot.  May be replaced at any time."""
-        self.members: Callable[[], MemberWatch] = MemberWatch
-        """Thread-safe callback that returns the agent's view of the members, with `time.monotonic` times."""
-        self.on_fenced: Callable[[int], None] = lambda rid: None
-        """Callback that runs in the server's thread with the rid of each node that it fences."""
-        self.on_reconfigured: Callable[[QuorumConfig], None] = lambda config: None
-        """Callback that runs in the server's thread with each quorum configuration that it commits."""
-        self.on_hand_over: Callable[[int], None] = lambda slot: None
-        """Callback that runs in the server's thread with the slot that should lead next."""
+
         self.failure = ""
         """The last startup error, if it is expected to recur.  It is remembered so that it is logged only once."""
         self._on_status = on_status

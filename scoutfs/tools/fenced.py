@@ -12,7 +12,6 @@ import ipaddress
 import os
 import re
 import signal
-import socket
 import subprocess
 import sys
 import sysconfig
@@ -31,6 +30,7 @@ from scoutfs.format.block import FormatError
 from scoutfs.host.amounts import parse_seconds
 from scoutfs.host.background_log import never_blocking
 from scoutfs.host.paths import run_directory, walked_once
+from scoutfs.host.service_manager import notify_service_manager
 from scoutfs.host.standard_streams import open_missing_streams
 from scoutfs.host.threads import NoThread, start_thread
 from scoutfs.metadata.blocks import BlockReader
@@ -161,7 +161,7 @@ def _run(arguments: argparse.Namespace, path: str) -> int:
     try:
         # Fencing must go on even if the reader of the log stalls.
         with never_blocking(_STDOUT), never_blocking(_STDERR):
-            notify_ready()
+            notify_service_manager("READY=1")
             while True:
                 time.sleep(config.delay)
                 daemon.service_all()
@@ -297,17 +297,6 @@ def run_command(config: Config, rid: str, address: str) -> int:
     except OSError as error:
         _log_error(f"cannot run bash: {error.strerror}")
         return 127
-
-
-def notify_ready() -> None:
-    """Notify the service manager, if any, that the daemon is ready (sd_notify(3))."""
-    address = os.environ.get("NOTIFY_SOCKET", "")
-    if not address:
-        return
-    if address.startswith("@"):
-        address = "\0" + address[1:]
-    with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sock:
-        sock.sendto(b"READY=1", address)
 
 
 def _parser() -> CommandParser:

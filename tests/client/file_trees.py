@@ -26,6 +26,7 @@ from scoutfs.files.namespace.rename import Names
 from scoutfs.files.quota_rules import read_rules
 from scoutfs.files.xattr.reading import read_xattrs
 from scoutfs.storage.volume import Volume
+from tests.client.renames import run_rename
 from tests.files.contents import read_data
 
 ROOT_INO = 1
@@ -243,12 +244,12 @@ class Tree:
         directory, name, ino = entry
         target = self._entry(lambda node: not stat.S_ISDIR(node.mode))
         if target is not None and self.random.random() < 0.5 and target[2] != ino:
-            await files.rename(Names(directory, name, *target[:2]), 0)
+            await run_rename(files, Names(directory, name, *target[:2]), 0)
             new, replaced = target[:2], target[2]
         else:
             to = self._directory()
             new, replaced = (to, self._new_name(to)), 0
-            await files.rename(Names(directory, name, *new), 0)
+            await run_rename(files, Names(directory, name, *new), 0)
         del self.nodes[directory].names[name]
         self.nodes[new[0]].names[new[1]] = ino
         if replaced:

@@ -13,6 +13,7 @@ from scoutfs.files.data.truncate import finish_truncate, set_size
 from scoutfs.files.errors import TruncatePending
 from scoutfs.files.namespace.rename import Names
 from scoutfs.files.xattr.reading import find_xattr
+from tests.client.renames import run_rename
 from tests.world import steps
 from tests.world.operations import ROOT_INO, AsyncOperations, Operations
 from tests.world.system_calls import SystemCalls
@@ -91,7 +92,7 @@ class Table:
     async def move(self, node: AsyncOperations, name: tuple[int, bytes], ino: int) -> None:
         other = self.free()
         try:
-            await node.files.rename(Names(*name, *other), 0)
+            await run_rename(node.files, Names(*name, *other), 0)
             del self.names[name]
             self.names[other] = ino
         finally:

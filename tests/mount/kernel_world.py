@@ -84,12 +84,12 @@ class World:
         """Only request handlers lend blocks, and this world has none."""
 
     def attributes(self, ino: int = INO, *, named: bool = True) -> float:
-        return self.cache.attribute_timeout(ino, self.client.generation(ino), named=named)
+        return self.cache.attribute_timeout(ino, named=named)
 
     def names(self, ino: int = DIRECTORY, name: bytes = b"a") -> float:
         """Return the timeout of a negative dentry for a thread without an ID."""
         self.cache.known(ino)
-        return self.cache.name_timeout(ino, name, 0, 0, self.client.generation(ino))
+        return self.cache.name_timeout(ino, name, 0, 0)
 
     async def walk(self, ino: int = DIRECTORY) -> None:
         """Wait as the GETATTR of a directory does."""

@@ -9,6 +9,7 @@ from typing import Any
 import trio
 
 from scoutfs.client.volume.ino_pools import InoPools
+from scoutfs.client.volume.retry import wait_for
 from scoutfs.client.volume.space_requests import SpaceRequests
 from scoutfs.client.volume.walks import Walks
 from scoutfs.client.volume.windows import Windows
@@ -18,7 +19,7 @@ from scoutfs.files.errors import NoDataSpace
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.namespace.deletion import delete_some
 from scoutfs.files.namespace.links import parent
-from scoutfs.files.namespace.rename import Names, Whiteout, find_kinship, rename
+from scoutfs.files.namespace.rename import Names, find_kinship
 from scoutfs.files.store import CommitNeeded, LocksNeeded, OperationContext
 from scoutfs.format.payloads import LockMode
 from scoutfs.locks.messages import serves
@@ -95,7 +96,7 @@ class MemoryClient:
     def try_ask(self, request, question, *arguments):
         """Return the result of a query if its lock is available."""
         if not self.is_free(request):
-            raise trio.WouldBlock
+            raise wait_for(self._available, request)
         self.questions += 1
         return question(self.world.reader(), *arguments)
 
@@ -147,10 +148,7 @@ class MemoryClient:
 
     async def run(self, operation, *arguments, **keywords):
         """Run an operation."""
-        try:
-            return self.try_run(operation, *arguments, **keywords)
-        except trio.WouldBlock:
-            return await self._run(operation, arguments, keywords, wait=True)
+        return await self._run(operation, arguments, keywords, wait=True)
 
     async def _run(self, operation, arguments, keywords, *, wait: bool):
         """Run an operation as `World.run` does."""
@@ -172,14 +170,19 @@ class MemoryClient:
     def try_run(self, operation, *arguments, **keywords):
         """Run an operation if all locks that it needs are available."""
         wanted = ()
-        while all(self.is_free(request) for request in wanted):
+        while not (missing := [request for request in wanted if not self.is_free(request)]):
             try:
                 return self._attempt(wanted, operation, arguments, keywords)
             except LocksNeeded as needed:
                 wanted = needed.locks
-            except CommitNeeded, NoDataSpace:
-                break
-        raise trio.WouldBlock
+            except (CommitNeeded, NoDataSpace) as error:
+                raise wait_for(self._commit_for, error) from None
+        raise wait_for(self._available, missing[0])
+
+    async def _commit_for(self, error) -> None:
+        if isinstance(error, NoDataSpace):
+            raise error
+        self.world.commit()
 
     def _attempt(self, held, operation, arguments, keywords):
         """Run an operation under locks."""
@@ -196,24 +199,20 @@ class MemoryClient:
         finally:
             world.held.modes, world.store.report_changes = {}, without_report
 
-    async def rename(
-        self, names: Names, flags: int, whiteout: Whiteout | None = None, checked_uid: int | None = None
-    ) -> None:
-        """Rename a file."""
-        kinship = None
-        if names.old_dir != names.new_dir:
-            finding, answer = find_kinship(names.old_dir, names.new_dir), None
-            try:
-                while True:
-                    answer = parent(self.world.reader(), finding.send(answer))
-            except StopIteration as found:
-                kinship = found.value
-        return await self.run(rename, names, flags, kinship, checked_uid, whiteout)
+    async def move_directory(self, names: Names, operation):
+        """Run a rename that needs the kinship of its directories."""
+        finding, answer = find_kinship(names.old_dir, names.new_dir), None
+        try:
+            while True:
+                answer = parent(self.world.reader(), finding.send(answer))
+        except StopIteration as found:
+            kinship = found.value
+        return await self.run(operation, kinship)
 
     def lock_ahead(self, groups: object, mode: LockMode) -> None:
         """Leave the locks to their first use, since taking one costs nothing here."""
 
-    async def new_ino(self, directory: bool, *place: object) -> int:
+    def try_new_ino(self, directory: bool, *place: object) -> int:
         """Return a new inode number."""
         return self.world.new_ino()
 

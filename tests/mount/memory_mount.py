@@ -61,7 +61,12 @@ async def serve(fuse: int) -> None:
     attached = KernelConnection(sys.argv[1], fuse, mounted_at(sys.argv[1]).device)
     notifications = kind(fuse)
     cache = KernelInodeCache(
-        client, notifications, attached.own_calls, lambda *lock: files.runner.backed.end_under(*lock), attached.device
+        client,
+        notifications,
+        attached.own_calls,
+        lambda *lock: files.runner.backed.end_under(*lock),
+        attached.device,
+        lambda: files.root.is_in_doubt(),
     )
     root = RootDirectory(client.world.inode(1))
 

@@ -4,6 +4,9 @@ import os
 import stat
 from typing import Any
 
+import trio
+import trio.testing
+
 from scoutfs.mount.control.tree import ControlTree, control_directory
 from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.fuse.root import RootDirectory
@@ -30,6 +33,7 @@ class Mounted:
             kernel or Notifications(None),
             own_calls or OwnCalls(UnreachableMount()),
             lambda *lock: files.runner.backed.end_under(*lock),
+            is_root_in_doubt=lambda: files.root.is_in_doubt(),
         )
         root = RootDirectory(self.world.inode(1))
         errors = RequestErrors(self.view.log)
@@ -44,6 +48,17 @@ class Mounted:
         """Create a file; return its number and handle."""
         info, entry = await self.operations.create(1, name, REGULAR, flags | os.O_CREAT, who)
         return entry.st_ino, info.fh
+
+    async def while_waiting_for(self, ino: int, change, nursery: trio.Nursery) -> None:
+        """Revoke the lock of an inode.  Once the next request is waiting for it, call `change` and grant it again."""
+        await self.client.lose(ino)
+
+        async def grant() -> None:
+            await trio.testing.wait_all_tasks_blocked()
+            change()
+            self.client.grant(ino)
+
+        nursery.start_soon(grant)
 
     def other_mount(self, operation, *arguments):
         """Run an operation as another mount."""

@@ -85,7 +85,7 @@ def test_a_blocked_read_of_a_truncated_range_returns_no_zeros(mount: MemoryMount
 @pytest.mark.parametrize("call", ["lseek", "setxattr"])
 @pytest.mark.real_kernel
 def test_a_call_that_holds_the_inode_lock_gets_the_size_of_a_shrunk_file_promptly(mount: MemoryMount, call: str):
-    """Kernel-caches §6, rule 10.  The node must detect these calls in /proc, or it waits for their own inode lock."""
+    """Rule caller_holds_lock.  The node must detect these calls in /proc, or it waits for their own inode lock."""
     path, ino = make(mount, "file", "x" * 20_000)
     with open(path, "r+b", buffering=0) as file:
         for size in (15_000, 4096, 100):
@@ -98,7 +98,7 @@ def test_a_call_that_holds_the_inode_lock_gets_the_size_of_a_shrunk_file_promptl
 
 
 def test_a_store_survives_after_a_write_whose_last_page_was_evicted(mount: MemoryMount):
-    """Kernel-caches §6, rule 15.  The writer keeps that page locked, which must not delay the drop of other pages."""
+    """Rule drop_refills.  The writer keeps that page locked, which must not delay the drop of other pages."""
     page = mmap.PAGESIZE
     path, ino = make(mount, "file", "o" * 16 * page)
     with open(path, "r+b", buffering=0) as file, mmap.mmap(file.fileno(), 0) as mapping, ThreadPoolExecutor(1) as other:

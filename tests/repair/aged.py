@@ -18,6 +18,7 @@ from scoutfs.format.superblock import SuperBlock
 from scoutfs.storage.volume import SUPER_OFFSET, Volume
 from tests.client.file_trees import Action, Tree, found_tree
 from tests.client.recovery import log_areas, replayed_volume
+from tests.client.renames import run_rename
 from tests.memory import PAGE, Image, MemoryIO
 from tests.memory_volume import snapshot
 from tests.world import steps
@@ -58,7 +59,7 @@ class AgingTree(Tree):
             return
         directory, name, ino = entry
         new = self._new_name(to)
-        await files.rename(Names(directory, name, to, new), 0)
+        await run_rename(files, Names(directory, name, to, new), 0)
         del self.nodes[directory].names[name]
         self.nodes[to].names[new] = ino
         self.nodes[directory].nlink -= 1
@@ -67,7 +68,7 @@ class AgingTree(Tree):
     async def exchange(self, files: VolumeClient) -> None:
         one, other = (self._entry(lambda node: not stat.S_ISDIR(node.mode)) for _ in range(2))
         if one is not None and other is not None and one[2] != other[2]:
-            await files.rename(Names(*one[:2], *other[:2]), int(RenameFlag.EXCHANGE))
+            await run_rename(files, Names(*one[:2], *other[:2]), int(RenameFlag.EXCHANGE))
             self.nodes[one[0]].names[one[1]] = other[2]
             self.nodes[other[0]].names[other[1]] = one[2]
 

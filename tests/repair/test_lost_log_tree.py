@@ -11,6 +11,7 @@ from scoutfs.format.alloc import read_list_block
 from scoutfs.format.block import LARGE_BLOCK_SIZE
 from scoutfs.format.logs import LogTrees
 from scoutfs.metadata.btree import tree_of
+from tests.client.renames import run_rename
 from tests.repair.aged import Block, Images, blocks_by_kind
 from tests.repair.test_aged_volumes import ROOT, Files, Reader, repair
 from tests.world.operations import Operations
@@ -42,7 +43,7 @@ def _scenario(world: World) -> tuple[Images, dict[str, int]]:
 
     def rename(node: Operations, name: str, old: str, new: str, other: str = "") -> None:
         names = Names(inos[old], name.encode(), inos[new], (other or name).encode())
-        node.inside.call(node.files.rename, names, int(RenameFlag.EXCHANGE) if other else 0)
+        node.inside.call(run_rename, node.files, names, int(RenameFlag.EXCHANGE) if other else 0)
 
     rename(second, "moved", "old", "new")
     rename(second, "inner", "outer", "")

@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from scoutfs.client.connection.renewals import NodeEnded
+from scoutfs.client.volume.retry import call, settled
 from scoutfs.files.attributes import NewAttributes, set_attributes
 from scoutfs.files.caller import ROOT
 from scoutfs.files.inode import Inode, read_inode
@@ -26,7 +27,7 @@ from tests.world.operations import Operations
 from tests.world.storage import META
 from tests.world.world import World, simulated
 
-KINDS = pytest.mark.parametrize("mode", ["locked", "committed"])
+KINDS = pytest.mark.parametrize("mode", ["locked", "handler", "committed"])
 
 
 class ColdNode:
@@ -51,7 +52,7 @@ class ColdNode:
         if self.mode == "committed":
             reader = self.reader
             return await reader.ask(reader.files.inode, ino)
-        return await self.inside.files.ask(inode_request(ino >> 10, LockMode.READ), read_inode, ino, 2)
+        return await self._ask(inode_request(ino >> 10, LockMode.READ), read_inode, ino, 2)
 
     async def all_inodes(self) -> list[Inode | None]:
         """Read all inodes in one query, which needs many leaves."""
@@ -59,7 +60,17 @@ class ColdNode:
             reader = self.reader
             return await reader.ask(lambda: [reader.files.inode(ino) for ino in self.inos])
         request = inode_request(self.inos[0] >> 10, LockMode.READ)
-        return await self.inside.files.ask(request, lambda items: [read_inode(items, ino, 2) for ino in self.inos])
+        return await self._ask(request, lambda items: [read_inode(items, ino, 2) for ino in self.inos])
+
+    async def _ask(self, *arguments):
+        if self.mode == "locked":
+            return await self.inside.files.ask(*arguments)
+
+        def handler():
+            assert trio.lowlevel.in_trio_task()
+            return self.inside.files.try_ask(*arguments)
+
+        return await settled(call(handler))
 
     @property
     def cache(self) -> BlockCache:

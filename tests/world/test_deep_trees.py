@@ -14,6 +14,7 @@ from scoutfs.files.items import Items
 from scoutfs.files.namespace.links import parent
 from scoutfs.files.namespace.rename import Names
 from scoutfs.files.store import RENAME_LOCK, LockRequest
+from tests.client.renames import run_rename
 from tests.turns import Turns
 from tests.world.clients import start_clients
 from tests.world.operations import ROOT_INO, Operations
@@ -37,7 +38,7 @@ def test_a_rename_reads_few_parents_at_a_time_and_none_under_the_rename_lock(wor
             return parent(items, ino)
 
         with Turns() as turns, mock.patch.object(ancestry, "parent", counted):
-            await files.rename(names, 0)
+            await run_rename(files, names, 0)
         return reads
 
     async def move() -> None:
@@ -53,7 +54,7 @@ def test_a_rename_reads_few_parents_at_a_time_and_none_under_the_rename_lock(wor
         reads = await reads_by_turn(Names(right, b"directory", ROOT_INO, b"directory"))
         assert max(reads.values()) < DEPTH / 2
         with pytest.raises(Refused):
-            await files.rename(Names(ROOT_INO, b"d", bottom, b"loop"), 0)
+            await run_rename(files, Names(ROOT_INO, b"d", bottom, b"loop"), 0)
 
     node.inside.call(move)
 
@@ -71,9 +72,9 @@ def test_a_move_by_another_node_after_the_first_walk_creates_no_loop(world: Worl
         await take(holder, request)
 
     one.files.take = take_late
-    moving = one.inside.start(one.files.rename, Names(ROOT_INO, b"a", b, b"a"), 0)
+    moving = one.inside.start(run_rename, one.files, Names(ROOT_INO, b"a", b, b"a"), 0)
     world.wait_until(lambda: may_lock.statistics().tasks_waiting, "the end of the first walk", 10)
-    other.inside.call(other.files.rename, Names(ROOT_INO, b"b", a, b"b"), 0)
+    other.inside.call(run_rename, other.files, Names(ROOT_INO, b"b", a, b"b"), 0)
     one.inside.call(may_lock.set)
     with pytest.raises(Refused):
         moving.result()

@@ -95,8 +95,6 @@ class Client:
     """True if no node can modify the volume.  Always False here, because other nodes may be writing."""
     conversation: Conversation
     """The node's locks and transactions.  Set it before `run`."""
-    is_confirmed_dead: Callable[[], bool] | None = None
-    """Blocking function that checks whether this node was confirmed dead (spec 07 §2.4).  Set it before `run`."""
     on_end: Callable[[str], str] = staticmethod(lambda reason: f"{reason}: all requests fail")
     """Callback that `end` calls with its reason before any request fails.  Returns the message to log."""
     file_locks: FileLocks | None = None
@@ -114,7 +112,10 @@ class Client:
         dial: Dial = connect,
         proofs: Proofs | None = None,
         clock: Clock = boot_time,
+        is_confirmed_dead: Callable[[], bool] | None = None,
     ) -> None:
+        self._is_confirmed_dead = is_confirmed_dead
+        """Blocking function that checks whether this node was confirmed dead (spec 07 §2.4)."""
         self.lease = Lease(clock)
         """The node's lease, which guards all device I/O except the client's own."""
         self.renewals = Renewals(self.lease, log)
@@ -443,8 +444,8 @@ class Client:
                     nursery.start_soon(self.renewals.watch, self._check_fenced)
                     if self.file_locks is not None:
                         nursery.start_soon(self.file_locks.run)
-                    if self.is_confirmed_dead is not None:
-                        nursery.start_soon(self._obey_confirmation, self.is_confirmed_dead)
+                    if self._is_confirmed_dead is not None:
+                        nursery.start_soon(self._obey_confirmation, self._is_confirmed_dead)
                     await self._connect_until_left()
                     nursery.cancel_scope.cancel()
         finally:

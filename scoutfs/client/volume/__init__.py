@@ -3,6 +3,7 @@
 The modules:
 
     volume_client, attempts     entry point: runs operations under cluster locks; its fast path
+    retry                       plain functions that wait by being called again
     mutex                       exclusion for the item cache and the open transaction
 
     lock_client, locking        the state machine for cluster locks, and its I/O shell

@@ -16,7 +16,7 @@ cdef class Attempts:
     cdef ItemCache _cache
     cdef MetadataMutex _mutex
     cdef Lease _lease
-    cdef object _transactions, _quotas, _fmt_vers, _context, _waiting
+    cdef object _transactions, _quotas, _fmt_vers, _context, _waiting, _held, _held_context
     cdef long long _unchecked_runs, _check_at
 
     cpdef bint holds(self, request) except -1

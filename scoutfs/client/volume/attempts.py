@@ -4,28 +4,34 @@
 Both paths call the same function.  The fast path finishes before any other task can run, so it only has to check that
 the node owns the necessary cluster locks; it does not register as their user.  If it would block, it gives up without
 having changed anything.  The slow path then takes locks, reads blocks and commits as needed.
+
+`ask` and `run` repeat one query or operation on the slow path.  `try_ask` and `try_run` raise `Wait` instead, and the
+slow path then repeats the whole request handler that has called them, by means of `call_under`.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 import trio
 
+from scoutfs.client.volume.held_locks import OperationLocks
 from scoutfs.client.volume.item_cache import ItemCache, RootsNeeded
 from scoutfs.client.volume.lock_client import LockClient
 from scoutfs.client.volume.mutex import MetadataMutex
 from scoutfs.client.volume.quotas import NodeQuotas, TotalsNeeded
+from scoutfs.client.volume.retry import Wait
 from scoutfs.client.volume.transaction import RESERVE, NodeTransaction
 from scoutfs.client.volume.transactions import MANY_ITEMS, Transactions
-from scoutfs.files.batch import WriteBatch
+from scoutfs.files.batch import WriteBatch, run_operation
 from scoutfs.files.errors import NoSpace
 from scoutfs.files.long_scans import ScanPaused
 from scoutfs.files.quota import LimitReached
 from scoutfs.files.store import CommitNeeded, LockRequest, LocksNeeded, OperationContext
-from scoutfs.metadata.blocks import StaleBlockError
+from scoutfs.metadata.blocks import NotCached, StaleBlockError
 from scoutfs.storage.device import DeviceTooSmall
 from scoutfs.storage.lease import Lease
 
@@ -55,6 +61,8 @@ class Waiting(Protocol):
 
     async def ask_locked(self, request: LockRequest, question: Callable[..., Result], *arguments: Any) -> Result: ...
     async def run_locked(self, operation: Callable[..., Result], *a: Any, **k: Any) -> Result: ...
+    async def ask_again(self, request: LockRequest, handler: Callable[[], Result]) -> Result: ...
+    async def run_again(self, operation: Callable[..., Any], handler: Callable[[], Result]) -> Result: ...
 
 
 class Attempts:
@@ -81,6 +89,9 @@ class Attempts:
         self._quotas, self._lease, self._fmt_vers, self._waiting = quotas, lease, fmt_vers, waiting
         self._context: OperationContext | None = None
         """Context shared by all fast-path operations in the open transaction."""
+        self._held: OperationLocks | None = None
+        self._held_context: OperationContext | None = None
+        """Arguments of `call_under`, while it runs."""
         self._unchecked_runs = self._check_at = 0
         """Thresholds for the next call of `has_room`.
 
@@ -104,8 +115,18 @@ class Attempts:
         return await self._waiting.ask_locked(request, question, *arguments)
 
     def try_ask(self, request: LockRequest, question: Callable[..., Result], *arguments: Any) -> Result:
-        """Run a query on the fast path only.  Raises WouldBlock if it would block."""
-        return self._ask_at_once(request, question, arguments)
+        """Run a query without blocking, or raise Wait."""
+        held = self._held
+        if held is not None:
+            if held.holds(request) or self.holds(request):
+                return question(self._cache, *arguments)
+            # An operation keeps its locks, or the two would take them away from each other.
+            raise LocksNeeded([request] if self._held_context is None else [request, *held.requests])
+        try:
+            return self._ask_at_once(request, question, arguments)
+        except trio.WouldBlock:
+            pass
+        raise Wait(partial(self._waiting.ask_again, request))
 
     def _ask_at_once(self, request: LockRequest, question: Callable[..., Result], arguments: tuple[Any, ...]) -> Result:
         if not self._lease.is_valid() or not self.holds(request):
@@ -124,8 +145,33 @@ class Attempts:
         return await self._waiting.run_locked(operation, *a, **k)
 
     def try_run(self, operation: Callable[Concatenate[WriteBatch, P], Result], *a: P.args, **k: P.kwargs) -> Result:
-        """Run an operation on the fast path only.  Raises WouldBlock, with nothing changed, if it would block."""
-        return self._run_at_once(operation, a, k)
+        """Run an operation without blocking, or raise Wait with nothing changed."""
+        if self._held_context is not None:
+            return run_operation(self._held_context, time.clock_gettime_ns(KERNEL_CLOCK), operation, *a, **k)
+        if self._held is None:
+            try:
+                return self._run_at_once(operation, a, k)
+            except trio.WouldBlock:
+                pass
+        raise Wait(partial(self._waiting.run_again, operation))
+
+    def call_under(
+        self, locks: OperationLocks, context: OperationContext | None, handler: Callable[[], Result]
+    ) -> Result:
+        """Call a request handler on the slow path, which holds the mutex and `locks`.
+
+        Instead of Wait, `try_ask` then raises the reason, which the handler must pass on and the slow path resolves.
+        So does `try_run` if there is a `context`.
+        """
+        assert self._held is None
+        self._held, self._held_context = locks, context
+        try:
+            return handler()
+        except NotCached as missing:
+            missing.may_use_thread = False  # a handler belongs to the event loop
+            raise
+        finally:
+            self._held = self._held_context = None
 
     def _run_at_once(self, operation: Callable[..., Result], a: tuple[Any, ...], k: dict[str, Any]) -> Result:
         transactions, context = self._transactions, self._context

@@ -1,37 +1,37 @@
+# cython: annotation_typing=False, auto_pickle=False
 """Map from block numbers to block contents, stored as runs of consecutive blocks."""
+
+from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import Any
 
 from scoutfs.files.inode import BLOCK_SIZE
 
 
-class Contents(NamedTuple):
-    """Buffer of a single write: whole blocks, starting at block number `first`."""
+class Run:
+    """Consecutive blocks from `start` (inclusive) to `end` (exclusive) that all come from the same write.  Immutable.
 
-    first: int
-    data: memoryview
+    contents: buffer of that write, which begins with block number `first`
+    """
 
-
-class Run(NamedTuple):
-    """Consecutive blocks from `start` (inclusive) to `end` (exclusive) that all come from the same write."""
-
-    start: int
-    end: int
-    contents: Contents
+    def __init__(self, start: int, end: int, first: int, contents: memoryview) -> None:
+        self.start = start
+        self.end = end
+        self.first = first
+        self.contents = contents
 
     @property
     def data(self) -> memoryview:
         """Contents of these blocks."""
-        first, data = self.contents
-        return data[(self.start - first) * BLOCK_SIZE : (self.end - first) * BLOCK_SIZE]
+        return self.contents[(self.start - self.first) * BLOCK_SIZE : (self.end - self.first) * BLOCK_SIZE]
 
     def part(self, start: int, end: int) -> Run:
         """Return the intersection of this run with the block range [start, end), which must overlap it."""
         if start <= self.start and self.end <= end:
             return self
-        return Run(max(start, self.start), min(end, self.end), self.contents)
+        return Run(max(start, self.start), min(end, self.end), self.first, self.contents)
 
 
 class BlockRuns:
@@ -53,8 +53,10 @@ class BlockRuns:
 
     def put(self, run: Run) -> None:
         """Insert a run, replacing any blocks that it overlaps."""
-        self.cut(run.start, run.end)
-        index = bisect_left(self._starts, run.start)
+        index = len(self._runs)
+        if index and self._last().end > run.start:  # most writes get the next free blocks
+            self.cut(run.start, run.end)
+            index = bisect_left(self._starts, run.start)
         self._starts.insert(index, run.start)
         self._runs.insert(index, run)
         self.count += run.end - run.start
@@ -73,33 +75,48 @@ class BlockRuns:
         if index == stop:
             return []
         old = self._runs[index:stop]
-        kept = [old[0].part(0, start)] if old[0].start < start else []
-        if old[-1].end > end:
-            kept.append(old[-1].part(end, old[-1].end))
+        kept = []
+        removed = []
+        for run in old:
+            if run.start < start:
+                kept.append(run.part(0, start))
+            if run.end > end:
+                kept.append(run.part(end, run.end))
+            removed.append(run.part(start, end))
         self._runs[index:stop] = kept
         self._starts[index:stop] = [run.start for run in kept]
         for run in kept:
             self._hold(run)
         for run in old:
             self._release(run)
-        removed = [run.part(start, end) for run in old]
-        self.count -= sum(run.end - run.start for run in removed)
+        for run in removed:
+            self.count -= run.end - run.start
         return removed
+
+    def take(self, written: Run) -> list[Run]:
+        """Remove and return those blocks of a run that still have its contents."""
+        same = [run for run in self.find(written.start, written.end) if run.contents is written.contents]
+        for run in same:
+            self.cut(run.start, run.end)
+        return same
 
     def find(self, start: int, end: int) -> list[Run]:
         """Return the stored blocks in the range [start, end)."""
         index, stop = self._span(start, end)
         return [run.part(start, end) for run in self._runs[index:stop]]
 
+    def _last(self) -> Run:
+        return self._runs[-1]
+
     def _hold(self, run: Run) -> None:
-        buffer = run.contents.data.obj
+        buffer = run.contents.obj
         users = self._users.get(id(buffer), 0)
         self._users[id(buffer)] = users + 1
         if not users:
             self.held += _blocks_in(buffer)
 
     def _release(self, run: Run) -> None:
-        buffer = run.contents.data.obj
+        buffer = run.contents.obj
         users = self._users.pop(id(buffer)) - 1
         if users:
             self._users[id(buffer)] = users
@@ -109,11 +126,13 @@ class BlockRuns:
     def _span(self, start: int, end: int) -> tuple[int, int]:
         """Return the start and stop indexes of the runs that overlap the block range [start, end)."""
         index = bisect_right(self._starts, start)
-        if index and self._runs[index - 1].end > start:
-            index -= 1
+        if index:
+            run = self._runs[index - 1]
+            index -= run.end > start
         return index, bisect_left(self._starts, end, index)
 
 
 def _blocks_in(buffer: Any) -> int:
     """Return the size of an object that exports a buffer, in blocks, rounded up."""
-    return -(-memoryview(buffer).nbytes // BLOCK_SIZE)
+    size = len(buffer) if type(buffer) is bytes else memoryview(buffer).nbytes
+    return -(-size // BLOCK_SIZE)

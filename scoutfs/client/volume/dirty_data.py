@@ -8,7 +8,7 @@ from itertools import chain, islice
 
 import trio
 
-from scoutfs.client.volume.block_runs import BlockRuns, Contents, Run
+from scoutfs.client.volume.block_runs import BlockRuns, Run
 from scoutfs.client.volume.recent_blocks import RecentBlocks
 from scoutfs.files.data.extent_map import Piece, spans_of
 from scoutfs.files.inode import BLOCK_SIZE
@@ -116,7 +116,7 @@ class DirtyData:
 
     def write(self, blkno: int, data: Buffer) -> None:
         """Buffer whole blocks, starting at `blkno`.  `data` is not copied, so the caller must not modify it later."""
-        run = Run(blkno, blkno + len(data) // BLOCK_SIZE, Contents(blkno, memoryview(data)))
+        run = Run(blkno, blkno + len(data) // BLOCK_SIZE, blkno, memoryview(data))
         with self._changing:
             self._dirty.put(run)
             self._recent.written(blkno, data)
@@ -376,13 +376,7 @@ class DirtyData:
 
         Blocks that were overwritten while the write was in flight stay dirty; freed ones are already gone.
         """
-        written = []
-        for run in chain.from_iterable(extents):
-            for current in self._dirty.find(run.start, run.end):
-                if current.contents is run.contents:
-                    self._dirty.cut(current.start, current.end)
-                    written.append(current)
-        return written
+        return [each for run in chain.from_iterable(extents) for each in self._dirty.take(run)]
 
     def _flush(self) -> None:
         with self._changing:

@@ -172,6 +172,11 @@ class OperationLocks:
         self._revoked = revoked
 
     @property
+    def requests(self) -> list[LockRequest]:
+        """The locks that the task holds."""
+        return list(self._holder.held)
+
+    @property
     def starts(self) -> list[bytes]:
         """Names (first keys) of all these locks."""
         starts = [request.start for request in self._holder.held]

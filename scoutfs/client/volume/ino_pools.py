@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 import trio
 
 from scoutfs.client.volume.placement import Placement
+from scoutfs.client.volume.retry import wait_for
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.locks.ranges import LOCK_GROUP
 
@@ -112,7 +113,7 @@ class InoPools:
         self._allowances: dict[tuple[int, int], _Allowance] = {}
         """Allowances of the users, by (UID, level)."""
 
-    async def new(
+    def new(
         self,
         directory: bool,
         parent: int = ROOT_INO,
@@ -121,17 +122,19 @@ class InoPools:
         thread: int = 0,
         name: bytes = b"",
     ) -> int:
-        """Return the number for a new inode in the directory `parent`.  Raises errors from `allocate`.
+        """Return the number for a new inode in the directory `parent`.  Raises Wait, and errors from `allocate`.
 
         project: the parent's project ID if that project has a quota limit, otherwise 0
         uid, thread: IDs of the creator
         name: name of a new directory
         """
+        if not self._spare:
+            raise wait_for(self._refill)  # now, since the choice of a tree cannot be undone
         if self._per_lock < LOCK_GROUP:
-            return await self._take(self._common, 0, directory)
+            return self._take(self._common, 0, directory)
         if not directory:
             self._placement.file_added(parent)
-            return await self._take(self._tree_of(parent, uid), project, directory)
+            return self._take(self._tree_of(parent, uid), project, directory)
         place = self._placement.choose(parent, name, thread)
         if not place.beside and self._empty:
             tree = self._empty.pop()
@@ -140,7 +143,7 @@ class InoPools:
             tree = _Tree(0, place.is_compact)
         else:
             tree = self._tree_of(place.beside or parent, uid)
-        ino = await self._take(tree, project, directory)
+        ino = self._take(tree, project, directory)
         self._placement.directory_added(ino, place)
         return ino
 
@@ -186,19 +189,16 @@ class InoPools:
             self._allowances[uid, level] = _Allowance(1, now)
         return self._allowances[uid, level].spend(now) and self._node_allowances[level].spend(now)
 
-    async def _take(self, tree: _Tree, project: int, directory: bool) -> int:
+    def _take(self, tree: _Tree, project: int, directory: bool) -> int:
         """Return the next number from one of a tree's pools."""
         if tree.inodes is not None:
             tree.inodes += 1
         key = project, directory or tree.is_compact
-        while not (pool := tree.pools.get(key)):
-            if not self._spare:
-                await self._refill()
-                continue
+        if not (pool := tree.pools.get(key)):
             size = LOCK_GROUP - self._spare.start % LOCK_GROUP
             if directory or tree.inodes is not None:
                 self._remember(self._spare.start // LOCK_GROUP, tree)
-            tree.pools[key] = self._spare[: min(size, self._per_lock)]
+            pool = self._spare[: min(size, self._per_lock)]
             self._spare = self._spare[size:]
         tree.pools[key] = pool[1:]
         return pool.start

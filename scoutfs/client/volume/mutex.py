@@ -53,18 +53,24 @@ class MetadataMutex:
         """Run a function and return its result.  The caller must hold the mutex.
 
         If the function raises NotCached, it must not have changed anything, because it is then run again in a thread.
-        In the thread it runs to completion, even if the caller is cancelled.
+        In the thread it runs to completion, even if the caller is cancelled.  If it must stay in the event loop, only
+        the read runs in a thread.  The result is pinned, so that each repetition gets further.
 
         fetches_left: unless this is 0, a miss that a `BlockFetcher` can resolve raises FetchNeeded instead
         """
         try:
-            return self._in_memory(function, ())
-        except NotFetched as missing:
-            if fetches_left:
-                raise FetchNeeded(missing.ref) from None
-        except NotCached:
-            pass
-        return await self.in_thread(function)
+            while True:
+                try:
+                    return self._in_memory(function, ())
+                except NotCached as error:
+                    if fetches_left and isinstance(error, NotFetched):
+                        raise FetchNeeded(error.ref) from None
+                    missing = error.with_traceback(None)
+                if missing.may_use_thread:
+                    return await self.in_thread(function)
+                await self.in_thread(self._reader.pin, missing)
+        finally:
+            self._reader.pinned.clear()
 
     def try_run(self, function: Callable[..., Result], a: tuple[Any, ...]) -> Result:
         """Run `function(*a)` under the mutex without blocking, and return its result.

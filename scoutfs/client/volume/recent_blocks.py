@@ -1,4 +1,7 @@
+# cython: annotation_typing=False, auto_pickle=False
 """Copies of recently written data blocks, which save an unaligned append from reading the file's last block."""
+
+from __future__ import annotations
 
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.format.checksum import Buffer

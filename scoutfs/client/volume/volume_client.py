@@ -34,6 +34,7 @@ from scoutfs.client.volume.notices import Notices
 from scoutfs.client.volume.open_versions import OpenVersions
 from scoutfs.client.volume.quotas import NodeQuotas, RecountNeeded, TotalsNeeded
 from scoutfs.client.volume.recounts import Recounts
+from scoutfs.client.volume.retry import call, settled
 from scoutfs.client.volume.roots import RootsRefresher
 from scoutfs.client.volume.space_requests import SpaceRequests
 from scoutfs.client.volume.sync_reports import SyncReports
@@ -50,7 +51,7 @@ from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import key_fields
 from scoutfs.files.long_scans import Progress, ScanPaused
 from scoutfs.files.namespace.links import Link, links_among
-from scoutfs.files.namespace.rename import KinshipNeeded, Names, Whiteout, rename
+from scoutfs.files.namespace.rename import Kinship, Names
 from scoutfs.files.quota import LimitReached
 from scoutfs.files.store import (
     QUOTA_LOCK,
@@ -160,7 +161,7 @@ class VolumeClient:
         self.keep_inode = self.open_inodes.add
         self.drop_inode = self.open_inodes.discard
         self.ino_pools = InoPools(self._allocate_inos, self.lock_ahead, time.monotonic)
-        self.new_ino = self.ino_pools.new
+        self.try_new_ino = self.ino_pools.new
         self._log = log
         self._repeats = RepeatFilter(log)
         self._too_small: dict[Holder, tuple[float, str]] = {}
@@ -308,6 +309,35 @@ class VolumeClient:
         """Run an operation, waiting for locks, block reads and commits as needed.  This is the slow path of `run`."""
         return await self.run_under(Holder(), None, lambda batch: operation(batch, *a, **k), operation)
 
+    async def ask_again[Result](self, request: LockRequest, handler: Callable[[], Result]) -> Result:
+        """Call a handler whose query lacked a lock or a block, once it has them.  This is the slow path of `try_ask`.
+
+        The wait for one lock holds no other, so that a slow node delays only what needs its own locks.  But once the
+        handler has lost a lock that it has waited for, it takes all of them together.
+        """
+        awaited = {request}
+        wanted = [request]
+        holder = Holder()
+        locks = OperationLocks(holder, None)
+        while True:
+            try:
+                for each in wanted:
+                    await self.take(holder, each)
+                return await self.read(locks.starts, lambda _: self._attempts.call_under(locks, None, handler))
+            except LocksNeeded as needed:
+                (request,) = needed.locks
+                wanted = sorted(awaited) if request in awaited else [request]
+                awaited.add(request)
+            finally:
+                self.release(holder)
+
+    async def run_again[Result](self, operation: Callable[..., Any], handler: Callable[[], Result]) -> Result:
+        """Call a handler whose `operation` could not run, as an operation.  This is the slow path of `try_run`."""
+        holder = Holder()
+        locks = OperationLocks(holder, None)
+        call_under = self._attempts.call_under
+        return await self.run_under(holder, None, lambda batch: call_under(locks, batch.context, handler), operation)
+
     async def run_under[Result](
         self,
         holder: Holder,
@@ -375,14 +405,8 @@ class VolumeClient:
         waits = (trio.current_time() - since for since, _ in self._too_small.values())
         return max([self.transactions.failing_for(), *waits])
 
-    async def rename(
-        self, names: Names, flags: int, whiteout: Whiteout | None = None, checked_uid: int | None = None
-    ) -> InodeItem | None:
-        """Run `scoutfs.files.namespace.rename.rename`, under the rename lock if a directory changes its parent."""
-        try:
-            return await self.run(rename, names, flags, None, checked_uid, whiteout)
-        except KinshipNeeded:
-            pass
+    async def move_directory[Result](self, names: Names, operation: Callable[[WriteBatch, Kinship], Result]) -> Result:
+        """Run a rename that has raised KinshipNeeded, under the rename lock, because a directory changes its parent."""
         async with self._moving_directory:
             parents = KnownParents(self.ask, self.generation)
             # Read the parents in advance, so that other nodes do not wait for it.  Their renames can mislead this walk.
@@ -391,7 +415,12 @@ class VolumeClient:
             rename_lock = self.locked(RENAME_LOCK)
             async with rename_lock:
                 kinship = await parents.kinship(names)
-                return await rename_lock.run(rename, names, flags, kinship, checked_uid, whiteout)
+                return await rename_lock.run(operation, kinship)
+
+    async def new_ino(self, directory: bool, *place: Any) -> int:
+        """Return the number for a new inode; see `InoPools.new`."""
+        ino: int = await settled(call(self.try_new_ino, directory, *place))
+        return ino
 
     async def _allocate_inos(self, count: int) -> tuple[int, int]:
         """Get new inode numbers from the server, as (first, count).  Raises ScoutfsError (ENOSPC) if none are left."""

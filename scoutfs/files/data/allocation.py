@@ -1,9 +1,12 @@
+# cython: annotation_typing=False, auto_pickle=False
 """Block allocation for file data, with preallocation (spec 06 §5.7)."""
+
+from __future__ import annotations
 
 from typing import NamedTuple
 
 from scoutfs.files.batch import WriteBatch
-from scoutfs.files.data.extent_changes import extent_at, set_extent
+from scoutfs.files.data.extent_changes import extent_at, fill_hole, set_extent
 from scoutfs.files.data.extents import DataExtent
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.files.inode_item import InodeItem
@@ -24,13 +27,6 @@ class Preallocation(NamedTuple):
 DEFAULT_PREALLOCATION = Preallocation()
 
 
-class AllocationRequest(NamedTuple):
-    """Range of file blocks for which to allocate space: `length` blocks starting at `start`."""
-
-    start: int
-    length: int
-
-
 def allocate(
     batch: WriteBatch, inode: InodeItem, block: int, count: int, found: DataExtent | None, options: Preallocation
 ) -> tuple[int, int]:
@@ -46,15 +42,15 @@ def allocate(
     from reading items.
     """
     offline = found is not None and found.start <= block
-    wanted = request(batch, inode, block, found, options)
-    eof = -(-inode.size // BLOCK_SIZE)
+    first, wanted = request(batch, inode, block, found, options)
+    eof = (inode.size + BLOCK_SIZE - 1) // BLOCK_SIZE
     if not offline and (options.contig_only or block >= eof):
-        blkno, count = batch.allocate_for(inode.ino, count, wanted.start + wanted.length - block)
-        set_extent(batch, inode, DataExtent(block, count, blkno, 0))
+        blkno, count = batch.allocate_for(inode.ino, count, first + wanted - block)
+        fill_hole(batch, inode, DataExtent(block, count, blkno, 0), found)
         return blkno, count
-    length = wanted.length if offline else min(wanted.length, eof - wanted.start)
-    blkno, got = batch.allocate(max(length, count) if wanted.start == block else length)
-    start = max(wanted.start, block + 1 - got)
+    length = wanted if offline else min(wanted, eof - first)
+    blkno, got = batch.allocate(max(length, count) if first == block else length)
+    start = max(first, block + 1 - got)
     count = min(count, start + got - block)
     if got > count:
         flags = ExtentFlag.UNWRITTEN | (ExtentFlag.OFFLINE if offline else 0)
@@ -66,20 +62,20 @@ def allocate(
 
 def request(
     batch: WriteBatch, inode: InodeItem, block: int, found: DataExtent | None, options: Preallocation
-) -> AllocationRequest:
-    """Return the range of file blocks to allocate for a write to `block`, including any preallocation.
+) -> tuple[int, int]:
+    """Return the start and length of the file blocks to allocate for a write to `block`, including any preallocation.
 
     Raises errors from reading items.
     """
     limit = options.blocks
     online = inode.online_blocks
     if found is not None and found.start <= block:
-        return AllocationRequest(block, min(found.end - block, limit))
+        return block, min(found.end - block, limit)
     room = limit if found is None else found.start - block
     if options.contig_only:
         if block > 1 and block == online:
-            return AllocationRequest(block, min(block, room, limit))
-        return AllocationRequest(block, 1)
+            return block, min(block, room, limit)
+        return block, 1
     start = block - block % limit
     count = limit
     first = extent_at(batch, inode.ino, start)
@@ -90,4 +86,4 @@ def request(
         first = found
     if first is not None and start < first.start < start + count:
         count = first.start - start
-    return AllocationRequest(start, max(1, min(count, online)))
+    return start, max(1, min(count, online))

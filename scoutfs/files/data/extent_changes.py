@@ -1,6 +1,10 @@
+# cython: annotation_typing=False, auto_pickle=False
 """Changes to the extents of a file, and to the block counts of its inode (spec 06 §5.2, §5.3)."""
 
+from __future__ import annotations
+
 import struct
+from functools import partial
 from itertools import islice
 
 from scoutfs.files.batch import WriteBatch, item_key
@@ -37,7 +41,12 @@ def set_extent(batch: WriteBatch, inode: InodeItem, extent: DataExtent, *, is_fr
     An extent with neither device blocks nor flags creates a hole.  Raises InvalidExtent unless the range lies within a
     single extent or a single hole, and errors from reading items.
     """
-    _apply(batch, inode, setting(_find(batch, inode.ino), extent), is_free=is_free)
+    _apply(batch, inode, setting(_find(batch, inode.ino), extent), is_free)
+
+
+def fill_hole(batch: WriteBatch, inode: InodeItem, extent: DataExtent, following: DataExtent | None) -> None:
+    """Do the same as `set_extent` for a range in a hole, given the result of `extent_at` for its first block."""
+    _apply(batch, inode, setting(partial(_find_near, batch, inode.ino, extent.start, following), extent), False)
 
 
 def insert_extent(batch: WriteBatch, inode: InodeItem, extent: DataExtent) -> None:
@@ -45,7 +54,7 @@ def insert_extent(batch: WriteBatch, inode: InodeItem, extent: DataExtent) -> No
 
     Raises InvalidExtent if the range is already mapped, and the errors of `set_extent`.
     """
-    _apply(batch, inode, insertion(_find(batch, inode.ino), extent))
+    _apply(batch, inode, insertion(_find(batch, inode.ino), extent), False)
 
 
 def remove_extents(batch: WriteBatch, inode: InodeItem, first: int, limit: int) -> bool:
@@ -57,7 +66,7 @@ def remove_extents(batch: WriteBatch, inode: InodeItem, first: int, limit: int) 
     for extent in found[:limit]:
         start = max(extent.start, first)
         rest = [extent.part(extent.start, start)] if start > extent.start else []
-        _apply(batch, inode, Changes([extent], rest))
+        _apply(batch, inode, Changes([extent], rest), False)
         if extent.blkno:
             batch.free(extent.blkno + start - extent.start, extent.end - start)
     return len(found) <= limit
@@ -78,7 +87,13 @@ def _find(batch: WriteBatch, ino: int) -> Find:
     return find
 
 
-def _apply(batch: WriteBatch, inode: InodeItem, changes: Changes, *, is_free: bool = False) -> None:
+def _find_near(batch: WriteBatch, ino: int, hole: int, following: DataExtent | None, block: int) -> DataExtent | None:
+    if hole <= block and (following is None or block <= following.start):
+        return following
+    return extent_at(batch, ino, block)
+
+
+def _apply(batch: WriteBatch, inode: InodeItem, changes: Changes, is_free: bool) -> None:
     """Update the extent items, the inode's block counts and quota usage.  Every extent change goes through here."""
     allocated = 0
     unwritten = 0

@@ -2,7 +2,7 @@
 
 from itertools import islice
 
-from scoutfs.files.data.extents import read_extents
+from scoutfs.files.data.extents import first_extent, read_extents
 from scoutfs.files.errors import DamagedItem
 from scoutfs.files.inode import BLOCK_SIZE, unwritten_blocks
 from scoutfs.files.inode_item import InodeItem, read_inode_item
@@ -36,6 +36,9 @@ def read_recounted_inode(items: Items, ino: int, fmt_vers: int) -> InodeItem | N
     if inode.size <= _SMALL and not has_gaps and inode.next_readdir_pos == FIRST_READDIR_POS:
         return inode
     try:
+        if not has_gaps and first_extent(items, ino, NUMBER_MAX, eof) is None:
+            set_unwritten_blocks(inode, 0)
+            return inode
         extents = list(islice(read_extents(items, ino, NUMBER_MAX, 0 if has_gaps else eof), RECOUNTED_MAX + 1))
     except DamagedItem, DamagedBlock:
         return inode  # the file can still be listed and removed

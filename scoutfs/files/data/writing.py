@@ -1,4 +1,7 @@
+# cython: annotation_typing=False, auto_pickle=False
 """Writes and fallocate (spec 06 §5.4, §5.9)."""
+
+from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
@@ -38,6 +41,7 @@ ALLOCATED_BLOCKS_MAX = 32768
 """Maximum number of blocks in each extent that fallocate allocates."""
 
 _TRUNCATE = int(InodeFlag.TRUNCATE)
+_ZEROS = memoryview(bytes(BLOCK_SIZE))
 
 
 class Written(NamedTuple):
@@ -150,7 +154,7 @@ def preallocate(
             stop = BLOCK_MAX + 1
         try:
             blkno, got = batch.allocate(min(stop - block, last + 1 - block, ALLOCATED_BLOCKS_MAX))
-        except NoSpace, CommitNeeded:
+        except (NoSpace, CommitNeeded):
             if not allocated:
                 raise
             break
@@ -274,7 +278,7 @@ def write_blocks(
         else:
             try:
                 blkno, count = allocate(batch, inode, block, count, found, options)
-            except NoSpace, CommitNeeded:
+            except (NoSpace, CommitNeeded):
                 if not run:
                     raise
                 break
@@ -346,5 +350,5 @@ def _write_run(
         batch.write(blkno, middle if middle.readonly else bytes(middle))
 
 
-def _old_contents(batch: WriteBatch, inode: InodeItem, written: DataExtent | None, block: int) -> bytes:
-    return bytes(BLOCK_SIZE) if written is None else bytes(read_block(batch, inode, written, block))
+def _old_contents(batch: WriteBatch, inode: InodeItem, written: DataExtent | None, block: int) -> Buffer:
+    return _ZEROS if written is None else read_block(batch, inode, written, block)

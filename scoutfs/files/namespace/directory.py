@@ -98,6 +98,16 @@ def find_entry(items: Items, dir_ino: int, name: bytes, to_add: bool = False) ->
     return None
 
 
+def entry_ino(items: Items, dir_ino: int, name: bytes) -> int | None:
+    """Return the inode number that a name in a directory refers to, also `.` and `..`, or None if there is none."""
+    if name == b".":
+        return dir_ino
+    if name == b"..":
+        return dir_ino if dir_ino == ROOT_INO else parent(items, dir_ino) or dir_ino
+    entry = find_entry(items, dir_ino, name)
+    return None if entry is None else entry.ino
+
+
 def list_directory(items: Items, dir_ino: int, pos: int = 0) -> Iterator[DirectoryEntry]:
     """Yield the entries starting at position `pos`: `.` and `..` at 0 and 1, then the others in order of creation.
 

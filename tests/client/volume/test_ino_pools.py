@@ -9,6 +9,7 @@ import pytest
 from scoutfs.client.volume import ino_pools
 from scoutfs.client.volume.ino_pools import BATCH, RATE, InoPools
 from scoutfs.client.volume.placement import DEPTH_MAX
+from scoutfs.client.volume.retry import call, settled
 from scoutfs.locks.ranges import LOCK_GROUP
 
 
@@ -27,11 +28,14 @@ class Node:
         self.next_ino += count
         return self.next_ino - count, count
 
+    async def new(self, *arguments) -> int:
+        return await settled(call(self.pools.new, *arguments))
+
     async def mkdir(self, parent: int, project: int = 0, uid: int = 0, thread: int = 0) -> int:
-        return await self.pools.new(True, parent, project, uid, thread)
+        return await self.new(True, parent, project, uid, thread)
 
     async def create(self, parent: int, project: int = 0) -> int:
-        return await self.pools.new(False, parent, project)
+        return await self.new(False, parent, project)
 
     async def copy(self, paths: Iterable[str], thread: int = 0) -> None:
         """Create paths and their missing parents.  A directory's path ends with a slash."""
@@ -40,7 +44,7 @@ class Node:
                 parent = path[: path.rfind("/", 0, -1) + 1]
                 await self.copy([parent], thread)
                 name = path.removeprefix(parent).rstrip("/").encode()
-                self.inos[path] = await self.pools.new(path.endswith("/"), self.inos[parent], thread=thread, name=name)
+                self.inos[path] = await self.new(path.endswith("/"), self.inos[parent], 0, 0, thread, name)
 
     def assert_separate(self, homes: list[str]) -> None:
         """Assert that no lock of a home covers anything outside of it.  The homes' paths have the same length."""
@@ -112,7 +116,7 @@ async def test_no_number_is_used_twice(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_with_fewer_inodes_per_lock_all_numbers_come_from_one_pool() -> None:
     node = Node()
     node.pools.reset(2)
-    taken = [await node.pools.new(number % 2 == 0, 1 + number, number % 3) for number in range(24)]
+    taken = [await node.new(number % 2 == 0, 1 + number, number % 3) for number in range(24)]
     assert taken == [LOCK_GROUP * group + number for group in range(1, 13) for number in (0, 1)]
 
 

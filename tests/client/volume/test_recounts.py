@@ -28,6 +28,7 @@ from scoutfs.files.quota_ledger import TREE_XATTR, Account, QuotaOwner, limit_ru
 from scoutfs.files.quota_rules import parse_rule
 from scoutfs.format.extent import ExtentFlag
 from scoutfs.format.quota import QuotaOp, QuotaSource
+from tests.client.renames import run_rename
 from tests.world import steps
 from tests.world.operations import ROOT_INO, Operations
 from tests.world.world import World, simulated
@@ -60,7 +61,7 @@ class Tenant:
         return self.node.inside.call(lambda: self.node.files.new_ino(directory=False))
 
     def rename(self, names: Names, flags: int = 0) -> None:
-        self.node.inside.call(self.node.files.rename, names, flags)
+        self.node.inside.call(run_rename, self.node.files, names, flags)
 
     def file(self, blocks: int = 0) -> int:
         ino = self.new_ino()

@@ -26,6 +26,7 @@ from scoutfs.files.store import CommitNeeded, inode_request
 from scoutfs.format.payloads import LockMode
 from scoutfs.member.orders import Order, Verb
 from scoutfs.metadata.snapshot import Roots
+from tests.client.renames import run_rename
 from tests.world import steps
 from tests.world.machine import Machine
 from tests.world.operations import ROOT_INO, Operations
@@ -223,7 +224,7 @@ def test_fsync_commits_only_changed_inodes(world: World) -> None:
         lambda: node.write(file, 0, b"y"),
         lambda: node.run(set_attributes, file, NewAttributes(mode=0o600), ROOT),
         lambda: node.run(set_attribute, file, b"user.a", b"v", ROOT),
-        lambda: node.inside.call(files.rename, Names(ROOT_INO, b"file", ROOT_INO, b"renamed"), 0),
+        lambda: node.inside.call(run_rename, files, Names(ROOT_INO, b"file", ROOT_INO, b"renamed"), 0),
         lambda: node.run(link, file, ROOT_INO, b"second"),
         lambda: node.run(unlink, ROOT_INO, b"second"),
     ):

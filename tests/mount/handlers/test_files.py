@@ -112,16 +112,9 @@ async def test_create_checks_the_permission_for_the_file_of_another_user(mounted
     assert mounted.world.contents(inode.ino) == b"theirs"
 
 
-async def test_create_succeeds_if_another_node_creates_and_removes_the_name(mounted, monkeypatch):
-    theirs = mounted.other_mount(create, 1, b"file", mounted.world.new_ino(), REGULAR, ROOT).ino
-    ask = mounted.client.ask
-
-    def remove_first(*arguments):
-        monkeypatch.undo()
-        mounted.other_mount(unlink, 1, b"file")
-        return ask(*arguments)
-
-    monkeypatch.setattr(mounted.client, "ask", remove_first)
+async def test_create_succeeds_if_another_node_creates_and_removes_the_name(mounted, nursery):
+    theirs = mounted.other_mount(create, 1, b"file", 5000, REGULAR, ROOT).ino
+    await mounted.while_waiting_for(theirs, lambda: mounted.other_mount(unlink, 1, b"file"), nursery)
     _, entry = await mounted.operations.create(1, b"file", REGULAR, os.O_RDWR | os.O_CREAT, CALLER)
     assert entry.st_ino not in (0, theirs)
 
@@ -196,20 +189,16 @@ async def test_chgrp_into_a_full_group_needs_privileges(mounted, monkeypatch):
     await mounted.operations.setattr(ino, USER, gid=51)
 
 
-async def test_a_lookup_finds_the_replacement_of_a_deleted_file(mounted):
+async def test_a_lookup_finds_the_replacement_of_a_deleted_file(mounted, nursery):
     old, new = 5000, 6000
     mounted.other_mount(create, 1, b"f", old, REGULAR, ROOT)
     mounted.other_mount(create, 1, b"g", new, REGULAR, ROOT)
-    ask, calls = mounted.client.ask, []
 
-    async def ask_later(request, *question):
-        calls.append(request)
-        if len(calls) == 2:
-            mounted.other_mount(rename, Names(1, b"g", 1, b"f"))
-            mounted.other_mount(delete_some, old)
-        return await ask(request, *question)
+    def replace() -> None:
+        mounted.other_mount(rename, Names(1, b"g", 1, b"f"))
+        mounted.other_mount(delete_some, old)
 
-    mounted.client.ask = ask_later
+    await mounted.while_waiting_for(old, replace, nursery)
     assert (await mounted.operations.lookup(1, b"f", CALLER)).st_ino == new
 
 

@@ -17,9 +17,9 @@ from scoutfs.files.caller import ROOT
 from scoutfs.files.data.archive import release
 from scoutfs.files.data.writing import preallocate, write
 from scoutfs.files.namespace.linking import link
+from scoutfs.files.store import read_lock
 from scoutfs.files.xattr.writing import set_xattr
 from scoutfs.format.hashes import dirent_name_hash, xattr_name_hash
-from scoutfs.mount.handlers.lookup import read_lock
 from scoutfs.mount.handlers.scans import find_links
 from tests.files.world import BLOCK
 from tests.mount.mounted_in_memory import CALLER, Mounted

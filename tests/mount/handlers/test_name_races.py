@@ -7,6 +7,7 @@ import pytest
 import trio
 import trio.testing
 
+from scoutfs.files.namespace.rename import Names, rename
 from scoutfs.locks.ranges import LOCK_GROUP
 from tests.mount.kernel_world import Kernel
 from tests.mount.mounted_in_memory import CALLER, Mounted
@@ -19,36 +20,20 @@ async def mounted() -> Mounted:
     return found
 
 
-async def test_a_lookup_that_a_rename_overtakes_has_no_timeout(mounted: Mounted, nursery: trio.Nursery):
+async def test_a_lookup_that_waits_for_its_inode_reads_the_name_again(mounted: Mounted, nursery: trio.Nursery):
     ino, _ = await mounted.new(b"a")
-    assert (await mounted.operations.lookup(1, b"a", CALLER)).entry_timeout > 0
-    ask = mounted.client.ask
-
-    async def rename_before_the_inode_is_read(request, question, number, *arguments):
-        if number == ino:
-            mounted.client.ask = ask
-            await nursery.start(rename)
-        return await ask(request, question, number, *arguments)
-
-    async def rename(task_status) -> None:
-        await mounted.operations.rename(1, b"a", 1, b"b", 0, CALLER)
-        task_status.started()
-
-    mounted.client.ask = rename_before_the_inode_is_read
-    entry = await mounted.operations.lookup(1, b"a", CALLER)
-    assert (entry.st_ino, entry.entry_timeout) == (ino, 0)
+    await mounted.while_waiting_for(ino, lambda: mounted.other_mount(rename, Names(1, b"a", 1, b"b")), nursery)
+    assert (await mounted.operations.lookup(1, b"a", CALLER)).st_ino == 0
 
 
-async def test_a_lookup_during_a_rename_has_no_timeout(mounted: Mounted, nursery: trio.Nursery):
-    await mounted.new(b"a")
-    rename = mounted.client.rename
+async def test_a_lookup_during_the_rename_of_a_directory_has_no_timeout(mounted: Mounted, nursery: trio.Nursery):
+    await mounted.operations.mkdir(1, b"a", 0o755, CALLER)
     looked_up = trio.Event()
 
-    async def rename_slowly(*arguments):
-        await rename(*arguments)
+    async def report_slowly(inos):
         await looked_up.wait()
 
-    mounted.client.rename = rename_slowly
+    mounted.cache.moved_directories.report = report_slowly
     nursery.start_soon(mounted.operations.rename, 1, b"a", 1, b"b", 0, CALLER)
     await trio.testing.wait_all_tasks_blocked()
     assert (await mounted.operations.lookup(1, b"a", CALLER)).entry_timeout == 0

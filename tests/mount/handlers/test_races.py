@@ -4,6 +4,8 @@ import errno
 import os
 
 import pytest
+import trio
+import trio.testing
 
 from scoutfs.files.caller import ROOT
 from scoutfs.files.data.writing import write
@@ -77,17 +79,20 @@ async def test_a_truncate_without_a_descriptor_is_never_refused():
     assert mounted.world.contents(ino) == b""
 
 
-@pytest.mark.parametrize("is_granted_again", [False, True])
-async def test_a_dentry_is_cached_only_if_the_directory_lock_was_held_throughout(is_granted_again):
+@pytest.mark.parametrize("loses_directory", [False, True])
+async def test_a_dentry_is_cached_only_if_the_directory_lock_was_held_throughout(loses_directory, nursery):
     mounted = Mounted(Kernel())
     mounted.other_mount(create, 1, b"f", 5000, REGULAR, ROOT)
-    ask, calls = mounted.client.ask, []
 
-    async def ask_later(request, *question):
-        calls.append(request)
-        if len(calls) == 2 and is_granted_again:
+    await mounted.client.lose(5000)
+
+    async def grant() -> None:
+        await trio.testing.wait_all_tasks_blocked()
+        if loses_directory:
+            await mounted.client.lose(1)
             mounted.client.grant(1)
-        return await ask(request, *question)
+        mounted.client.grant(5000)
 
-    mounted.client.ask = ask_later
-    assert ((await mounted.operations.lookup(1, b"f", CALLER)).entry_timeout == 0) == is_granted_again
+    nursery.start_soon(grant)
+    entry = await mounted.operations.lookup(1, b"f", CALLER)
+    assert (entry.entry_timeout == 0) == loses_directory

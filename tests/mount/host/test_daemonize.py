@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.mount.host.daemonize import ExitCode, LogFile, MountLog, PipeReadiness, format_line, notify_service_manager
+from scoutfs.host.service_manager import notify_service_manager
+from scoutfs.mount.host.daemonize import ExitCode, LogFile, MountLog, PipeReadiness, format_line
 
 PROGRAM = """
 import os, signal, sys, time

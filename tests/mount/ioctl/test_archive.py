@@ -13,6 +13,7 @@ from scoutfs.files.attr_x import NewAttrX, set_attr_x
 from scoutfs.files.attributes import NewAttributes, set_attributes
 from scoutfs.files.caller import ROOT
 from scoutfs.files.data.writing import write
+from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.namespace.create import create
 from scoutfs.format import ioctl as abi
 from scoutfs.mount.fuse.protocol import Request
@@ -42,7 +43,7 @@ def version(mount: Served, ino: int) -> int:
 
 
 def opened(mount: Served, ino: int, flags: int = os.O_RDONLY) -> ReadWriteOpenFile:
-    return ReadWriteOpenFile(mount.runner, ino, flags, Request())
+    return ReadWriteOpenFile(mount.runner, InodeItem(mount.client.world.inode(ino)), flags, Request())
 
 
 async def release(mount: Served, ino: int) -> None:

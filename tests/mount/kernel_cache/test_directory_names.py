@@ -6,10 +6,11 @@ import stat
 import pytest
 
 from scoutfs.client.connection.renewals import NodeEnded
+from scoutfs.client.volume.retry import wait_for
+from scoutfs.files.namespace.directory import entry_ino
 from scoutfs.files.namespace.rename import RenameFlag
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.host.mount_table import mount_table
-from scoutfs.mount.handlers.lookup import entry_ino
 from scoutfs.mount.host import submounts
 from scoutfs.mount.kernel_cache.directory_names import DirectoryNames
 from scoutfs.storage.device import DeviceError
@@ -20,8 +21,11 @@ from tests.mount.requests import caller, refused
 WALKER = caller(pid=4711)
 
 
-async def fenced(*arguments: object) -> None:
-    raise NodeEnded("this node was fenced")
+def fenced(*arguments: object) -> None:
+    async def take_lock() -> None:
+        raise NodeEnded("this node was fenced")
+
+    raise wait_for(take_lock)
 
 
 async def test_only_the_lookup_of_a_cached_directory_succeeds_on_a_fenced_node(monkeypatch: pytest.MonkeyPatch):
@@ -30,7 +34,7 @@ async def test_only_the_lookup_of_a_cached_directory_succeeds_on_a_fenced_node(m
     await mounted.new(b"file")
     ino = (await operations.mkdir(ROOT_INO, b"old", 0o755, CALLER)).st_ino
     await operations.rename(ROOT_INO, b"old", ROOT_INO, b"new", RenameFlag.NOREPLACE, CALLER)
-    monkeypatch.setattr(mounted.client, "ask", fenced)
+    monkeypatch.setattr(mounted.client, "try_ask", fenced)
 
     entry = await operations.lookup(ROOT_INO, b"new", WALKER)
     assert (entry.st_ino, stat.S_ISDIR(entry.st_mode), entry.entry_timeout, entry.attr_timeout) == (ino, True, 0, 0)
@@ -44,7 +48,7 @@ async def test_a_path_walk_restarts_if_the_node_rejoins_midway(monkeypatch: pyte
     mounted = Mounted(Kernel())
     ino = (await mounted.operations.mkdir(ROOT_INO, b"directory", 0o755, CALLER)).st_ino
     with monkeypatch.context() as patch:
-        patch.setattr(mounted.client, "ask", fenced)
+        patch.setattr(mounted.client, "try_ask", fenced)
         await mounted.operations.lookup(ROOT_INO, b"directory", WALKER)
     await refused(errno.ESTALE, mounted.operations.getattr(ino, WALKER))
     assert (await mounted.operations.getattr(ino, WALKER)).st_ino == ino
@@ -54,14 +58,17 @@ async def test_a_path_walk_gets_the_error_of_the_device_if_only_the_parent_is_un
     """The directory's own inode is in the node's cache.  With ESTALE, Linux would retry once and then report that."""
     mounted = Mounted(Kernel())
     ino = (await mounted.operations.mkdir(ROOT_INO, b"directory", 0o755, CALLER)).st_ino
-    ask = mounted.client.ask
+    try_ask = mounted.client.try_ask
 
-    async def ask_without_entries(request, question, *arguments):
+    async def read_block():
+        raise DeviceError("meta", "reading failed", errno.EIO)
+
+    def ask_without_entries(request, question, *arguments):
         if question is entry_ino:
-            raise DeviceError("meta", "reading failed", errno.EIO)
-        return await ask(request, question, *arguments)
+            raise wait_for(read_block)
+        return try_ask(request, question, *arguments)
 
-    monkeypatch.setattr(mounted.client, "ask", ask_without_entries)
+    monkeypatch.setattr(mounted.client, "try_ask", ask_without_entries)
     await mounted.operations.lookup(ROOT_INO, b"directory", WALKER)
     await refused(errno.EIO, mounted.operations.getattr(ino, WALKER))
 

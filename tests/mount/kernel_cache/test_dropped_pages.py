@@ -11,7 +11,6 @@ import trio
 
 from scoutfs.files.data.writing import write
 from scoutfs.files.errors import NotPermitted, QuotaExceeded
-from scoutfs.mount.handlers.write import Write
 from scoutfs.mount.kernel_cache import file_size, pages
 from scoutfs.mount.kernel_cache.file_size import GRACE
 from scoutfs.mount.kernel_cache.growth import GrowthAnnouncer
@@ -41,7 +40,9 @@ async def write_without_invalidation(file: File, handle: int, offset: int) -> No
 
 
 async def test_a_cached_write_exposes_no_padding_in_a_page_that_an_append_has_removed(file: File, autojump_clock):
-    """Rule 17.  The appender is preempted after its reply.  A reader takes the new last page, which Linux then removes.
+    """Rule reader_grace.
+
+    The appender is preempted after its reply.  A reader takes the new last page, which Linux then removes.
 
     The cached write fills another copy of that page, and raises the size before the reader looks at it.
     """
@@ -62,7 +63,10 @@ async def test_a_cached_write_exposes_no_padding_in_a_page_that_an_append_has_re
 
 
 async def test_a_cached_write_exposes_no_padding_in_a_page_that_a_punch_has_removed(file: File, autojump_clock):
-    """Rule 17.  The punch covers the whole last page, so Linux removes it without any invalidation by the node."""
+    """Rule reader_grace.
+
+    The punch covers the whole last page, so Linux removes it without any invalidation by the node.
+    """
     linux = file.linux
     writer = (await file.open(os.O_RDWR)).fh
     await linux.write(file.thread, writer, 10_000, b"x")  # takes the grace period for the append that made the file
@@ -80,7 +84,7 @@ async def test_a_cached_write_exposes_no_padding_in_a_page_that_a_punch_has_remo
 
 @pytest.mark.parametrize("kind", ["direct", "cached"])
 async def test_appends_of_one_kind_need_no_grace_period(file: File, kind: str, autojump_clock):
-    """Rule 17.  Only the first cached write after a direct one waits for readers."""
+    """Rule reader_grace.  Only the first cached write after a direct one waits for readers."""
     linux = file.linux
     writer = (await file.open(os.O_RDWR)).fh
     await linux.write(file.thread, writer, linux.size, b"w")
@@ -90,7 +94,10 @@ async def test_appends_of_one_kind_need_no_grace_period(file: File, kind: str, a
 
 
 async def test_a_cached_write_is_visible_if_an_earlier_punch_drops_its_page(file: File, autojump_clock):
-    """Rule 15.  The writer fills its page and is preempted.  The page is dropped, and a reader caches the old data."""
+    """Rule drop_refills.
+
+    The writer fills its page and is preempted.  The page is dropped, and a reader caches the old data.
+    """
     linux = file.linux
     writer = (await file.open(os.O_RDWR)).fh
     await file.read()
@@ -106,7 +113,10 @@ async def test_a_cached_write_is_visible_if_an_earlier_punch_drops_its_page(file
 
 @pytest.mark.parametrize("cause", ["punch", "bypasses", "reply"])
 async def test_a_cached_write_is_visible_if_a_late_invalidation_drops_its_page(file: File, cause: str, autojump_clock):
-    """Rule 15.  The invalidation is preempted while one cached write completes, and the next one fills its page."""
+    """Rule drop_refills.
+
+    The invalidation is preempted while one cached write completes, and the next one fills its page.
+    """
     linux = file.linux
     invalidator = linux.mounted.cache.pages
     await file.read()
@@ -129,7 +139,10 @@ async def test_a_cached_write_is_visible_if_a_late_invalidation_drops_its_page(f
 
 
 async def test_a_cached_write_is_visible_if_its_page_is_read_during_an_invalidation(file: File, autojump_clock):
-    """Rule 15.  The invalidation has removed the writer's page, but has not finished when the WRITE arrives."""
+    """Rule drop_refills.
+
+    The invalidation has removed the writer's page, but has not finished when the WRITE arrives.
+    """
     linux = file.linux
     writer = (await file.open(os.O_RDWR)).fh
     await file.read()
@@ -144,7 +157,7 @@ async def test_a_cached_write_is_visible_if_its_page_is_read_during_an_invalidat
 
 
 async def test_a_cached_write_is_visible_after_many_earlier_reads(file: File, autojump_clock):
-    """Rule 15.  The record of READs is full by the time that the writer loses its page."""
+    """Rule drop_refills.  The record of READs is full by the time that the writer loses its page."""
     linux = file.linux
     writer = (await file.open(os.O_RDWR)).fh
     await file.resize_elsewhere(10_000)
@@ -158,7 +171,10 @@ async def test_a_cached_write_is_visible_after_many_earlier_reads(file: File, au
 
 
 async def test_a_cached_write_does_not_wait_for_a_page_that_was_read_and_dropped_again(file: File, autojump_clock):
-    """Rule 15.  The writer keeps its partly filled page locked, so an invalidation of that page would block."""
+    """Rule drop_refills.
+
+    The writer keeps its partly filled page locked, so an invalidation of that page would block.
+    """
     writer = (await file.open(os.O_RDWR)).fh
     for _ in range(2):
         await read_and_sleep(file, 0, 10_000)
@@ -167,7 +183,7 @@ async def test_a_cached_write_does_not_wait_for_a_page_that_was_read_and_dropped
 
 
 async def test_a_cached_write_does_not_wait_for_a_page_that_a_truncate_has_removed(file: File, autojump_clock):
-    """Rule 15.  As above, but Linux removes the page by itself."""
+    """Rule drop_refills.  As above, but Linux removes the page by itself."""
     writer = (await file.open(os.O_RDWR)).fh
     await file.read()
     await file.linux.mounted.cache.pages.drop(file.linux.ino)  # from now on, the node notes the pages that are read
@@ -177,7 +193,7 @@ async def test_a_cached_write_does_not_wait_for_a_page_that_a_truncate_has_remov
 
 
 async def test_the_invalidation_by_one_cached_write_causes_none_by_the_next(file: File, autojump_clock):
-    """Rule 15.  Otherwise a program that follows the file would slow down every write."""
+    """Rule drop_refills.  Otherwise a program that follows the file would slow down every write."""
     linux = file.linux
     writer = (await file.open(os.O_RDWR)).fh
     await file.resize_elsewhere(10_000)
@@ -189,7 +205,10 @@ async def test_the_invalidation_by_one_cached_write_causes_none_by_the_next(file
 
 
 async def test_a_cached_write_does_not_wait_for_a_page_that_linux_has_evicted(file: File, autojump_clock):
-    """Rule 15.  The node cannot know of the eviction, and the writer keeps the new page locked until the reply."""
+    """Rule drop_refills.
+
+    The node cannot know of the eviction, and the writer keeps the new page locked until the reply.
+    """
     writer = (await file.open(os.O_RDWR)).fh
     await file.resize_elsewhere(10_000)
     await read_and_sleep(file, 0, 1)
@@ -204,11 +223,7 @@ async def test_a_cached_write_does_not_wait_for_a_page_that_linux_has_evicted(fi
 async def test_the_page_of_a_failed_write_is_dropped(file: File, autojump_clock, error: Exception, offset: int):
     """The page has the refused data.  Mappings show it, and so do reads if Linux still takes the page for valid."""
     writer = (await file.open(os.O_RDWR)).fh
-    with (
-        mock.patch.object(Write, "_at_once", return_value=False),
-        mock.patch.object(Write, "_in_steps", side_effect=error),
-        pytest.raises(Failed),
-    ):
+    with mock.patch("scoutfs.mount.handlers.write.write", side_effect=error), pytest.raises(Failed):
         await file.linux.write(file.thread, writer, offset, b"w" * PAGE)
     await trio.sleep(pages.LONGEST_HOLD_BACK)
     assert offset // PAGE not in file.linux.pages
@@ -216,10 +231,13 @@ async def test_the_page_of_a_failed_write_is_dropped(file: File, autojump_clock,
 
 async def test_the_page_of_a_short_write_is_dropped(file: File, autojump_clock):
     writer = (await file.open(os.O_RDWR)).fh
-    with (
-        mock.patch.object(Write, "_at_once", return_value=False),
-        mock.patch.object(Write, "_in_steps", side_effect=[100, QuotaExceeded("over")]),
-    ):
+
+    def write_100_bytes(batch, ino, offset, data, *arguments):
+        if offset:
+            raise QuotaExceeded("over")
+        return write(batch, ino, offset, data[:100], *arguments)
+
+    with mock.patch("scoutfs.mount.handlers.write.write", write_100_bytes):
         await file.linux.write(file.thread, writer, 0, b"w" * PAGE)
     await trio.sleep(pages.LONGEST_HOLD_BACK)
     assert 0 not in file.linux.pages
@@ -238,7 +256,7 @@ async def prepare_a_stale_append(file: File) -> Callable[[], Awaitable[bytes]]:
 
 @pytest.mark.parametrize("seconds", [0.005, 2 * file_size.PATIENCE])
 async def test_growth_does_not_expose_a_pending_append(file: File, autojump_clock, seconds: float):
-    """Rule 32.  Linux has copied the data to the old EOF, where the bytes of another node belong."""
+    """Rule append_holds_size.  Linux has copied the data to the old EOF, where the bytes of another node belong."""
     linux, append = file.linux, await prepare_a_stale_append(file)
     async with trio.open_nursery() as nursery:
         with file.writes_held_up():
@@ -253,7 +271,10 @@ async def test_growth_does_not_expose_a_pending_append(file: File, autojump_cloc
 
 
 async def test_growth_does_not_overtake_the_next_request_of_an_append(file: File, autojump_clock):
-    """Rule 32.  Linux splits a call, and puts the next part at a stale offset too.  The caller is preempted before."""
+    """Rule append_holds_size.
+
+    Linux splits a call, and puts the next part at a stale offset too.  The caller is preempted before.
+    """
     linux, append = file.linux, await prepare_a_stale_append(file)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(append)
@@ -264,7 +285,10 @@ async def test_growth_does_not_overtake_the_next_request_of_an_append(file: File
 
 
 async def test_the_reply_to_a_misplaced_append_does_not_expose_its_page(file: File, autojump_clock):
-    """Rule 29.  The reply raises the kernel's size over the data, so an invalidation after it comes too late."""
+    """Rule misplaced_append.
+
+    The reply raises the kernel's size over the data, so an invalidation after it comes too late.
+    """
     append = await prepare_a_stale_append(file)
     with mock.patch.object(pages.PageCacheInvalidator, "invalidate_after_reply"):
         await append()
@@ -287,7 +311,10 @@ async def test_a_misplaced_append_is_answered_even_if_its_pages_cannot_be_droppe
 
 
 async def test_a_misplaced_append_does_not_wait_for_its_announcement(file: File, autojump_clock):
-    """Rule 32.  The other node may be in an append too, and then cannot grow its size before this one has."""
+    """Rule append_holds_size.
+
+    The other node may be in an append too, and then cannot grow its size before this one has.
+    """
     append = await prepare_a_stale_append(file)
     with mock.patch.object(GrowthAnnouncer, "announce_write") as announce_write:
         await append()
@@ -295,7 +322,10 @@ async def test_a_misplaced_append_does_not_wait_for_its_announcement(file: File,
 
 
 async def test_a_hidden_reader_sees_no_padding(file: File, autojump_clock):
-    """Rule 17.  It is preempted with the last page while another node extends the file, and /proc does not show it."""
+    """Rule reader_grace.
+
+    It is preempted with the last page while another node extends the file, and /proc does not show it.
+    """
     linux, reader = file.linux, Thread(file.linux, "reader")
     reader.who, file.thread.state = caller(pid=0), b"S"
 

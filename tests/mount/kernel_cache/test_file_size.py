@@ -88,7 +88,7 @@ async def test_a_silent_node_delays_only_one_request_of_a_long_write(file: File,
     await file.resize_elsewhere(10_000)
     file.client.announce_growth = lambda sizes: trio.sleep_forever()
     begun = trio.current_time()
-    with mock.patch("scoutfs.mount.handlers.write.MAX_WRITE", PAGE):
+    with mock.patch("scoutfs.mount.kernel_cache.writes.MAX_WRITE", PAGE):
         for _ in range(4):
             await file.append(bytes(PAGE))
     assert growth.INTERVAL <= trio.current_time() - begun < 2 * growth.INTERVAL
@@ -510,14 +510,19 @@ async def test_a_lookup_does_not_change_the_size_of_an_open_file(file: File, aut
 
 
 async def test_a_read_of_the_last_page_succeeds_during_an_extending_truncate(file: File, autojump_clock):
-    """Rule 7.  If the reply raised the size, the caller would block on that page, and its READ would wait for it."""
+    """Rule grow_before_set.
+
+    If the reply raised the size, the caller would block on that page, and its READ would wait for it.
+    """
     linux = file.linux
     async with file.during(linux.stop("program", "reply", 0.1), lambda: linux.setattr(Thread(linux), size=12_000)):
         assert await linux.read(file.thread, file.reader, 9000, 100) == b"x" * 100
 
 
 async def test_a_late_fallocate_does_not_extend_the_size_over_padding(file: File, autojump_clock):
-    """Rule 7.  The caller is preempted after the reply, and another node truncates the file to its old size.
+    """Rule grow_before_set.
+
+    The caller is preempted after the reply, and another node truncates the file to its old size.
 
     If the caller raised the kernel's size only now, the node would not know that it has to shrink it.
     """
@@ -529,7 +534,7 @@ async def test_a_late_fallocate_does_not_extend_the_size_over_padding(file: File
 
 
 async def test_write_back_does_not_clear_what_another_node_has_appended(file: File, autojump_clock):
-    """Rule 3.  Write-back clears the last page past the kernel's size, and the page stays in the cache."""
+    """Rule data_waits.  Write-back clears the last page past the kernel's size, and the page stays in the cache."""
     linux = file.linux
     mapped = (await file.open(os.O_RDWR)).fh
     await file.elsewhere(write, 10_000, b"y" * 1000)
@@ -541,7 +546,9 @@ async def test_write_back_does_not_clear_what_another_node_has_appended(file: Fi
 
 
 async def test_a_late_chmod_does_not_clear_what_another_node_has_appended(file: File, nursery, autojump_clock):
-    """Rule 5.  The chmod is preempted with the old size in its reply, and will clear the last page from there on.
+    """Rule setter_first.
+
+    The chmod is preempted with the old size in its reply, and will clear the last page from there on.
 
     If the size grew before the chmod has returned, a reader would copy those zeros.
     """
@@ -557,7 +564,10 @@ async def test_a_late_chmod_does_not_clear_what_another_node_has_appended(file: 
 
 
 async def test_a_read_during_an_append_returns_no_padding(file: File, autojump_clock):
-    """Rule 8.  The append is on the volume, but the old last page is still cached when a reader asks for the size."""
+    """Rule hide_extension.
+
+    The append is on the volume, but the old last page is still cached when a reader asks for the size.
+    """
     linux = file.linux
     reader = Thread(linux)
     async with file.during(linux.stop("program", "request", 0.1), file.append):
@@ -578,7 +588,7 @@ async def test_a_cached_write_drops_a_page_that_was_read_after_its_own_was_inval
 
 
 async def test_a_preempted_reader_does_not_copy_the_padding_of_the_old_last_page(file: File, autojump_clock):
-    """Rule 17.  The reader has taken the page, and reads the size only after another node has appended."""
+    """Rule reader_grace.  The reader has taken the page, and reads the size only after another node has appended."""
     linux = file.linux
 
     async def read() -> None:
@@ -592,7 +602,9 @@ async def test_a_preempted_reader_does_not_copy_the_padding_of_the_old_last_page
 
 
 async def test_a_truncate_does_not_extend_while_a_page_that_was_answered_early_is_cached(file: File, autojump_clock):
-    """Rule 19.  A mapping dirties that page.  Its write-back clears it past the old size, and waits for the truncate.
+    """Rule drop_before_truncate.
+
+    A mapping dirties that page.  Its write-back clears it past the old size, and waits for the truncate.
 
     If the truncate raised the size, the write-back would include those zeros.
     """

@@ -34,14 +34,13 @@ async def test_attributes_are_invalidated_when_their_lock_is_revoked(world):
     assert world.attributes() == world.names() == 0
 
 
-async def test_a_reply_from_before_the_revocation_has_no_timeout(world):
-    world.cache.remember(INO)
+async def test_a_listing_from_before_the_revocation_has_no_cacheable_names(world, mock_clock):
     before = world.client.generation(INO)
     await world.lose(INO)
     world.client.grant(INO)
-    assert world.cache.attribute_timeout(INO, before, named=True) == 0
-    assert world.cache.name_timeout(INO, b"a", 0, 0, before) == 0
-    assert world.attributes() == KEPT
+    mock_clock.jump(CONTENDED)
+    assert not world.cache.listed(INO, before)
+    assert world.cache.listed(INO, world.client.generation(INO))
 
 
 async def test_a_downgrade_to_reading_invalidates_nothing(world):

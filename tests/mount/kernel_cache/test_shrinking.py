@@ -15,7 +15,10 @@ from tests.mount.requests import Failed
 
 
 async def test_a_read_of_a_shrunk_file_returns_no_padding(file: File, autojump_clock):
-    """Rule 2.  A short READ lowers the size too, but not if the attributes were invalidated while it was in flight."""
+    """Rule padding_waits.
+
+    A short READ lowers the size too, but not if the attributes were invalidated while it was in flight.
+    """
     linux = file.linux
     await file.resize_elsewhere(100)
 
@@ -28,7 +31,10 @@ async def test_a_read_of_a_shrunk_file_returns_no_padding(file: File, autojump_c
 
 @pytest.mark.parametrize("seconds", [0.01, 0.08, 2])
 async def test_a_probe_does_not_clear_a_page_that_a_writer_has_just_filled(file: File, seconds: float, autojump_clock):
-    """Rule 9.  The kernel unlocks a full page before it sends the WRITE, which takes its data from that page."""
+    """Rule lock_out_writers.
+
+    The kernel unlocks a full page before it sends the WRITE, which takes its data from that page.
+    """
     linux = file.linux
     writer = (await file.open(os.O_RDWR)).fh
     await file.resize_elsewhere(100)
@@ -38,14 +44,17 @@ async def test_a_probe_does_not_clear_a_page_that_a_writer_has_just_filled(file:
 
 
 async def test_lseek_finds_the_end_of_a_shrunk_file_that_is_open_for_writing(file: File, autojump_clock):
-    """Rule 10.  lseek(2) holds the inode lock while it waits for the size."""
+    """Rule caller_holds_lock.  lseek(2) holds the inode lock while it waits for the size."""
     await file.open(os.O_RDWR)
     await file.resize_elsewhere(100)
     assert await file.linux.seek_end(file.thread) == 100
 
 
 async def test_lseek_finds_the_end_if_it_gets_the_inode_lock_from_a_chmod(file: File, autojump_clock):
-    """Rule 10.  The lock passes from the chmod to the lseek, while the node's own attempt to take it stays blocked."""
+    """Rule caller_holds_lock.
+
+    The lock passes from the chmod to the lseek, while the node's own attempt to take it stays blocked.
+    """
     linux = file.linux
     await file.open(os.O_RDWR)
     await file.resize_elsewhere(100)
@@ -65,7 +74,9 @@ async def test_lseek_finds_the_end_if_it_gets_the_inode_lock_from_a_chmod(file: 
 
 
 async def test_lseek_keeps_writers_out_until_its_probe_has_cleared_the_last_page(file: File, autojump_clock):
-    """Rule 10.  The probe blocks on the page of a READ, and is preempted when that READ has been answered.
+    """Rule caller_holds_lock.
+
+    The probe blocks on the page of a READ, and is preempted when that READ has been answered.
 
     The writer is next in line for the inode lock, and would fill that page before the probe clears it.
     """
@@ -83,7 +94,10 @@ async def test_lseek_keeps_writers_out_until_its_probe_has_cleared_the_last_page
 
 
 async def test_an_lseek_that_proc_does_not_show_gets_the_old_size_once(file: File, autojump_clock):
-    """Rule 10.  The node cannot rule out that a writer holds the inode lock, so it leaves the size alone."""
+    """Rule caller_holds_lock.
+
+    The node cannot rule out that a writer holds the inode lock, so it leaves the size alone.
+    """
     await file.open(os.O_RDWR)
     await file.resize_elsewhere(100)
     file.thread.is_hidden = True
@@ -93,7 +107,9 @@ async def test_an_lseek_that_proc_does_not_show_gets_the_old_size_once(file: Fil
 
 
 async def test_a_probe_does_not_clear_the_data_of_a_writer_that_waited_for_the_last_page(file: File, autojump_clock):
-    """Rule 9.  The writer holds the inode lock, and waits for a page whose READ waits for the size to shrink.
+    """Rule lock_out_writers.
+
+    The writer holds the inode lock, and waits for a page whose READ waits for the size to shrink.
 
     A probe without that lock would wait for the same page, and could get it just after the writer has filled it.
     """
@@ -113,7 +129,7 @@ async def test_a_probe_does_not_clear_the_data_of_a_writer_that_waited_for_the_l
 
 
 async def test_a_new_mode_takes_effect_while_a_write_is_held_up(file: File, autojump_clock):
-    """Rule 11.  A write can wait for offline data for hours, and holds the inode lock all that time."""
+    """Rule same_size_probe.  A write can wait for offline data for hours, and holds the inode lock all that time."""
     linux = file.linux
     async with trio.open_nursery() as nursery:
         with file.writes_held_up():
@@ -125,7 +141,7 @@ async def test_a_new_mode_takes_effect_while_a_write_is_held_up(file: File, auto
 
 
 async def test_lseek_does_not_return_the_size_from_a_late_append(file: File, autojump_clock):
-    """Rule 16.  The appender is preempted after its reply, and raises the size after a probe has shrunk it.
+    """Rule probe_again.  The appender is preempted after its reply, and raises the size after a probe has shrunk it.
 
     The lseek is next in line for the inode lock, so nothing shows the node that the append has returned.
     """
@@ -142,7 +158,7 @@ async def test_lseek_does_not_return_the_size_from_a_late_append(file: File, aut
 
 
 async def test_a_read_of_a_file_that_has_grown_again_succeeds_during_a_late_probe(file: File, autojump_clock):
-    """Rule 20.  The probe has set the size to 100, and is preempted before it clears the pages.
+    """Rule one_step_at_a_time.  The probe has set the size to 100, and is preempted before it clears the pages.
 
     If the size grew now, the READ would have to wait for the probe, which blocks on the page of that READ.
     """
@@ -154,7 +170,10 @@ async def test_a_read_of_a_file_that_has_grown_again_succeeds_during_a_late_prob
 
 
 async def test_a_late_probe_does_not_cut_a_read_short(file: File, autojump_clock):
-    """Rule 27.  The probe is preempted with the size 100 in its reply.  By the time it runs, the file has regrown."""
+    """Rule move_voids_probe.
+
+    The probe is preempted with the size 100 in its reply.  By the time it runs, the file has regrown.
+    """
     linux = file.linux
     await file.resize_elsewhere(100)
     async with file.during(linux.stop("probe", "reply", 0.1), file.open):
@@ -164,7 +183,10 @@ async def test_a_late_probe_does_not_cut_a_read_short(file: File, autojump_clock
 
 @pytest.mark.parametrize("caller", ["returned", "preempted"])
 async def test_an_asynchronous_write_extends_a_file_after_a_truncate(file: File, caller: str, autojump_clock):
-    """Rule 31.  Linux lets the truncate overtake the write, and does not raise its size when the write completes."""
+    """Rule overtaken_write.
+
+    Linux lets the truncate overtake the write, and does not raise its size when the write completes.
+    """
     linux = file.linux
     writer = (await file.open(os.O_WRONLY | os.O_DIRECT)).fh
     async with trio.open_nursery() as nursery:
@@ -180,7 +202,10 @@ async def test_an_asynchronous_write_extends_a_file_after_a_truncate(file: File,
 
 
 async def test_a_read_succeeds_while_a_truncate_overtakes_an_asynchronous_write(file: File, nursery, autojump_clock):
-    """Rule 31.  The truncate blocks on the page of the READ, which must not wait for the write to raise the size."""
+    """Rule overtaken_write.
+
+    The truncate blocks on the page of the READ, which must not wait for the write to raise the size.
+    """
     linux = file.linux
     writer = (await file.open(os.O_WRONLY | os.O_DIRECT)).fh
     with file.writes_held_up():
@@ -195,7 +220,7 @@ async def test_a_read_succeeds_while_a_truncate_overtakes_an_asynchronous_write(
 
 
 async def test_an_asynchronous_write_extends_a_file_after_a_probe(file: File, autojump_clock):
-    """Rule 31.  The writer has found the old size, and is preempted before it sends the request."""
+    """Rule overtaken_write.  The writer has found the old size, and is preempted before it sends the request."""
     linux = file.linux
     writer = (await file.open(os.O_WRONLY | os.O_DIRECT)).fh
     stopped = linux.stop("program", "submit", 0.1)
@@ -207,7 +232,10 @@ async def test_an_asynchronous_write_extends_a_file_after_a_probe(file: File, au
 
 
 async def test_a_large_asynchronous_write_extends_a_file_after_a_probe(file: File, autojump_clock):
-    """Rule 31.  Linux splits the write, and the node answers the first request before it receives the second."""
+    """Rule overtaken_write.
+
+    Linux splits the write, and the node answers the first request before it receives the second.
+    """
     linux = file.linux
     flags = os.O_WRONLY | os.O_DIRECT
     writer = (await file.open(flags)).fh
