@@ -187,3 +187,18 @@ def first_outcome(mount: Observation, *, rid: int = 2, fails_until: float = 0.0)
 )
 def test_default_times(mount: Observation, keywords: dict, outcome: tuple[float, str]) -> None:
     assert first_outcome(mount, **keywords) == outcome
+
+
+def test_the_first_pause_restarts_a_timeout_and_later_ones_suspend_it() -> None:
+    eviction = Eviction(OWN, 0.0)
+    silent = {2: Observation(waits=["lock"], heard=0.0)}
+    pauses = (5, 100), (104, 200)
+    times = [number * STEP for number in range(1000) if not any(a < number * STEP < b for a, b in pauses)]
+
+    def fences(now: float) -> bool:
+        eviction.test_began(now)
+        eviction.test_ended(now, works=True)
+        return bool(eviction.step(now, silent, Limits(), may_fence=True).fence)
+
+    # Of its 11 s, 4 pass between the pauses, and 2.5 in the second one, as in any gap between steps.
+    assert next(filter(fences, times)) == 204.5

@@ -37,3 +37,26 @@ def test_healthy_hosts_continue(world: World, fault: str, role: str) -> None:
     assert steps.fenced(world) in ([[sick], []] if may_stay else [[sick]])
     for advice in ("umount.scoutfs -f", "confirm-dead"):
         assert not steps.count_in_logs(advice, *hosts), "the cluster recovers without an administrator"
+
+
+@pytest.mark.parametrize("starved", ["leader", "both"])
+@simulated
+def test_a_dead_host_is_fenced_although_the_others_keep_stalling(world: World, starved: str) -> None:
+    """Each stall is too long for a healthy host, and they come more often than the dead host's timeout."""
+    leader, follower, dead = steps.start(world, 3, options="quorum_heartbeat_timeout_ms=10000")
+    stalling = [leader] if starved == "leader" else [leader, follower]
+    steps.write(dead, "file", b"synced")
+    dead.power_off()
+    reading = follower.start(SystemCalls.read_file, "file")
+    for _ in range(8):
+        for host in stalling:
+            host.freeze()
+        world.sleep(4.0)
+        for host in stalling:
+            host.heal()
+        world.sleep(5.0)
+        if reading.has_ended:
+            break
+    assert reading.has_ended
+    assert reading.result() == b"synced"
+    assert steps.fenced(world) == [dead]

@@ -13,6 +13,7 @@ Times are in seconds on a monotonic clock.
 """
 
 import math
+from collections import deque
 from collections.abc import Collection, Hashable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
@@ -44,6 +45,9 @@ STEP_GAP_MAX = 2.5
 
 A longer gap means that the server was paused.
 """
+
+LAPSES_KEPT = 100
+"""Number of lapses that the server remembers.  The time of older ones counts against the nodes."""
 
 FULL_PACE_TIMEOUT = 4.0
 """Heartbeat timeout, in seconds, at and above which `Limits.pace` is 1."""
@@ -131,6 +135,8 @@ class Eviction:
         """Time of the last step."""
         self._doubted = -math.inf
         """Last time at which the fault may have been the server's own.  No timeout starts earlier than this."""
+        self._lapses: deque[tuple[float, float]] = deque(maxlen=LAPSES_KEPT)
+        """Start and end of each period in which the server was paused, or was not allowed to fence."""
         self._waits: dict[tuple[int, Hashable], float] = {}
         """Time at which each wait was first seen, by (rid, what is awaited)."""
         self._test_began: float | None = None
@@ -172,30 +178,42 @@ class Eviction:
         is_cut = len(blocked) > 1 and all(blocked)  # several other nodes, all unreachable: the fault is ours
         if not is_cut:
             self._reaching = now
-        was_paused = now - self._stepped > STEP_GAP_MAX * limits.pace
+        lapsed = self._stepped + (STEP_GAP_MAX * limits.pace if may_fence else 0.0)
+        if lapsed < now:
+            continues = self._lapses and self._lapses[-1][1] == lapsed
+            self._lapses.append((self._lapses.pop()[0] if continues else lapsed, now))
         self._stepped = now
-        if not may_fence or is_cut or self._failing_since is not None or was_paused:
+        if is_cut or self._failing_since is not None:
             self._doubted = now
-        known = {} if was_paused else self._waits
-        self._waits = {(rid, wait): known.get((rid, wait), now) for rid in mounts for wait in mounts[rid].waits}
+        self._waits = {(rid, wait): self._waits.get((rid, wait), now) for rid in mounts for wait in mounts[rid].waits}
         # After a storage failure, keep testing: only a successful test clears it.
         decision = Decision(tests_storage=self._failing_since is not None, step_down=now - self._reaching >= timeout)
         is_sick = self._failing_since is not None and now - self._failing_since >= timeout
+        is_sure = may_fence and self._doubted < now
         for rid, node in mounts.items():
             for rule, (start, length) in self._timeouts(rid, node, limits).items():
-                deadline = max(start, self._doubted) + length
+                deadline = self._expiry(max(start, self._doubted), length)
                 if node.waits and now >= start + INQUIRY:
                     decision.inquires = True
                 if now >= start + min(length, SUSPICION):
                     decision.tests_storage = True
                 patience = length if rule is EvictionRule.ABSENT else timeout
-                if (is_sick or rid == self._own_rid) and now >= start + patience:
+                if (is_sick or rid == self._own_rid) and now >= self._expiry(start, patience):
                     decision.step_down = True
                 if now < deadline:
                     decision.deadline = min(decision.deadline, deadline)
-                elif rid != self._own_rid and self._doubted < now and self._tested >= deadline - TEST_AGE_MAX:
+                elif is_sure and rid != self._own_rid and self._tested >= deadline - TEST_AGE_MAX:
                     decision.fence.setdefault(rid, rule)
         return decision
+
+    def _expiry(self, start: float, length: float) -> float:
+        """Return the time at which a timeout expires.
+
+        Its first lapse starts it anew, because all hosts may need time to get over a common fault.  Later ones only
+        suspend it, or a cluster whose hosts keep stalling would never fence a dead node.
+        """
+        lapses = [(begin, end) for begin, end in self._lapses if end > start]
+        return length + (lapses[0][1] + sum(end - begin for begin, end in lapses[1:]) if lapses else start)
 
     def _timeouts(self, rid: int, node: Observation, limits: Limits) -> dict[EvictionRule, tuple[float, float]]:
         """Return {rule: (start, length)} for the timeouts that currently apply to a node."""
