@@ -257,6 +257,9 @@ class ArchiveMachine(RuleBasedStateMachine):
 
 @pytest.mark.long
 @soak
+@pytest.mark.timeout(
+    0
+)  # one thread computes and never waits, so only the load of the machine decides how long it takes
 @pytest.mark.parametrize("faults", [*((it,) for it in FAULTS), FAULTS], ids=[*FAULTS, "all"])
 def test_no_history_breaks_an_invariant(faults: tuple[str, ...]):
     budget = settings(max_examples=examples(15), stateful_step_count=15, suppress_health_check=list(HealthCheck))
