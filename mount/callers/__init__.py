@@ -17,7 +17,7 @@ even to root.  Without an answer, the node prefers a delay or an error to a loss
     Has a split append sent its second half?  kernel_cache.pages        no: the lock waits for it, for up to a second
     Has a caller left its system call?        kernel_cache.file_size,   yes, after a fixed time
                                               kernel_cache.pages
-  * Is this truncate only Linux's cleanup     handlers.files            yes, if its size is the cached one: it fails
+  * Is this truncate only Linux's cleanup     kernel_cache.replies      yes, if its size is the cached one: it fails
     after a failed direct write?                                        with EAGAIN rather than change the size
   * Has a reader a writable mapping?          handlers.backed_pages     yes: on a full volume, reading a hole can fail
   * Is it prefaulting a refused page?         handlers.backed_pages     no: it is not killed, and keeps retrying

@@ -7,7 +7,7 @@ the reply.  If it has to wait, it raises `Wait` before its first change, and the
 The modules:
 
     files, lookup                entry point: handlers that modify files, and those that read names and attributes
-    directory, entries           directory listings
+    directory                    directory listings
     scans                        scans of attributes and links, in steps
     open_file                    reads and writes of an open file
     extent_tables                the extents that the lane gets for small direct reads

@@ -59,8 +59,7 @@ class Allocating:
                 size, reached = await self._runner.run(self._step, at, self._end)
                 self._runner.client.space.spent(self._ino)
                 self._size_seen(size)
-                found.size_state().seen(size)
-                cache.written(self._ino)
+                cache.resized(self._ino, size)
                 if self._counts_on_others:
                     await self._secure(at, min(reached, self._end))
                 at = reached

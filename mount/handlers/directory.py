@@ -23,7 +23,7 @@ from scoutfs.metadata.blocks import StaleBlockError
 from scoutfs.mount.control import tree
 from scoutfs.mount.fuse.handlers import Report
 from scoutfs.mount.fuse.protocol import DirectoryReply
-from scoutfs.mount.handlers.entries import EntryReader, Part
+from scoutfs.mount.kernel_cache.entries import EntryReader, Part
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.kernel_cache.replies import Replies
 

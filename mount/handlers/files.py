@@ -53,11 +53,7 @@ from scoutfs.mount.callers.credentials import (
 )
 from scoutfs.mount.callers.threads import (
     in_own_thread,
-    is_write,
-    may_submit_io,
     may_write,
-    system_call,
-    truncated_size,
 )
 from scoutfs.mount.fuse.handlers import OpenedFile, Report
 from scoutfs.mount.fuse.protocol import Entry, OpenReply, Request
@@ -152,8 +148,8 @@ class ReadWriteFiles(FileLookup):
         return changed
 
     async def _truncate(self, ino: int, new: NewAttributes, size: int, request: Request) -> tuple[InodeItem, bool]:
-        if request.flags and await self._undoes_failed_write(ino, size, request.pid):
-            return await self._replies.truncate_skipped(ino, size), False
+        if request.flags and (unchanged := await self._replies.own_truncate(ino, size, request.pid)) is not None:
+            return unchanged, False
         concerns_others = False
 
         async def change(through: Executor) -> InodeItem:
@@ -189,31 +185,6 @@ class ReadWriteFiles(FileLookup):
             return
         if not self._client.try_ask(read_lock(ino), permits, self._replies.inode(ino), Access.WRITE, caller, self._acl):
             raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
-
-    async def _undoes_failed_write(self, ino: int, size: int, pid: int) -> bool:
-        """Return True if a truncate is the kernel's cleanup after a failed O_DIRECT write, not a call by a program.
-
-        The kernel then truncates the file to its cached size, through the descriptor.  That size may be stale, so the
-        truncate could discard what other nodes have appended.  A write from a bad address fails without sending a
-        request, so the thread's current system call is checked as well.  In doubt, the result is True.
-        """
-        found = self._cache.known(ino)
-        if not found.writers:
-            return False
-        has_failed = found.size_state().has_failed(pid, size)
-        # After a write that failed only in part, the kernel's size is below the bounds that we have for it.
-        is_cached_size = found.size_state().may_be(size)
-        if not (has_failed or is_cached_size):
-            return False
-        call = await system_call(pid) if pid else b""
-        if is_write(call):
-            return True
-        if truncated_size(call) is not None:
-            return False
-        # The call cannot be identified for an io_uring thread, a 32-bit program or a hidden caller.
-        if has_failed:
-            return is_cached_size or not call or may_submit_io(call)
-        return found.shared > 0
 
     async def _change_nothing(self, ino: int, request: Request) -> tuple[InodeItem, bool]:
         """Handle a SETATTR without new attributes: clear the set-id bits and capabilities, and update the ctime.

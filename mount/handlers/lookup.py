@@ -20,17 +20,12 @@ from scoutfs.files.acl import ACL_NAMES
 from scoutfs.files.data.extents import seek_step
 from scoutfs.files.data.unwritten import read_recounted_inode
 from scoutfs.files.errors import NoAttribute
-from scoutfs.files.inode import AnyInode, decode_inode
 from scoutfs.files.inode_item import InodeItem, read_inode_item
-from scoutfs.files.items import Items
 from scoutfs.files.namespace.directory import entry_ino
 from scoutfs.files.namespace.links import read_target
 from scoutfs.files.store import read_lock
-from scoutfs.files.xattr.reading import XattrName, find_xattr
-from scoutfs.format.acl import ACCESS_NAME
-from scoutfs.format.superblock import ROOT_INO
+from scoutfs.files.xattr.reading import XattrName
 from scoutfs.host.event_loop import next_turn
-from scoutfs.mount.control.root_guard import RootGuard
 from scoutfs.mount.fuse.handlers import Report
 from scoutfs.mount.fuse.protocol import Entry, Request
 from scoutfs.mount.fuse.root import RootDirectory
@@ -71,17 +66,8 @@ class FileLookup:
         self._report = report
         self._acl = acl
         self._staging = staging
-        self.root = RootGuard(
-            root,
-            partial(client.ask, read_lock(ROOT_INO), _root_directory, client.fmt_vers),
-            lambda: client.has_leader,
-            report,
-            acl=acl,
-            may_lead_to_mounts=lambda name: cache.directory_names.may_lead_to_mounts(ROOT_INO, name),
-            take_own_change=self._take_changed_root,
-            try_read=partial(client.try_ask, read_lock(ROOT_INO), _root_directory, client.fmt_vers),
-        )
-        self._replies = Replies(client, cache, self.root)
+        self._replies = Replies(client, cache, root, report, acl)
+        self.root = self._replies.root
         # These two depend only on what the kernel has cached.
         self.getattr = self._replies.getattr
         self.lookup_probed = self._replies.lookup_probed
@@ -154,31 +140,11 @@ class FileLookup:
             return list(names)
         return after(scan_xattrs(partial(self._client.ask, read_lock(ino)), ino, take, rest), list, names)
 
-    async def find_data(self, ino: int, offset: int, request: Request) -> int | None:
-        # A mapping may have dirty pages where the volume still has holes.
-        found, size = await self._find(os.SEEK_DATA, ino, offset)
-        end = size if found is None else found
-        if offset >= end or not self._cache.pages.may_be_dirty(ino, offset, end):
-            return found
-        if not await self._cache.pages.write_back(ino, (offset, end)):
-            return offset
-        found, _ = await self._find(os.SEEK_DATA, ino, offset)
-        return found
+    def find_data(self, ino: int, offset: int, request: Request) -> Awaitable[int | None]:
+        return self._replies.seek_data(ino, offset, partial(self._find, ino))
 
-    async def find_hole(self, ino: int, offset: int, request: Request) -> int | None:
-        pages = self._cache.pages
-        hole, size = await self._find(os.SEEK_HOLE, ino, offset)
-        while hole is not None and hole < size and pages.may_be_dirty(ino, hole, size):
-            next_data, _ = await self._find(os.SEEK_DATA, ino, hole)
-            end = max(next_data or size, hole + 1)
-            if not await pages.write_back(ino, (hole, end)):
-                return size
-            hole, size = await self._find(os.SEEK_HOLE, ino, hole)
-            if hole is None:  # another node has truncated the file
-                return size if offset < size else None
-            if hole < end:
-                break
-        return hole
+    def find_hole(self, ino: int, offset: int, request: Request) -> Awaitable[int | None]:
+        return self._replies.seek_hole(ino, offset, partial(self._find, ino))
 
     @property
     def keeps_listings(self) -> bool:
@@ -206,7 +172,7 @@ class FileLookup:
         if not self.kernel_has_size(ino):
             await self._cache.sizes.give(await self.inode(ino))
 
-    async def _find(self, whence: int, ino: int, offset: int) -> tuple[int | None, int]:
+    async def _find(self, ino: int, whence: int, offset: int) -> tuple[int | None, int]:
         """Search the extents from `offset` on as lseek(2) does; return the result or None, and the file size."""
         at = offset
         while True:
@@ -219,10 +185,6 @@ class FileLookup:
                 return None if whence == os.SEEK_DATA and at == inode.size else at, inode.size
             await next_turn()
 
-    def _take_changed_root(self) -> AnyInode | None:
-        value = self._cache.take_changed_root()
-        return decode_inode(ROOT_INO, value, self._client.fmt_vers) if value else None
-
     def _check_attribute(self, name: bytes) -> None:
         if not name.startswith(_XATTR_PREFIXES) and not (self._acl and name in ACL_NAMES):
             raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
@@ -232,8 +194,3 @@ def _existing_value(value: bytes | None) -> bytes:
     if value is None:
         raise NoAttribute("the inode has no such attribute")
     return value
-
-
-def _root_directory(items: Items, fmt_vers: int) -> RootDirectory:
-    inode = existing(read_inode_item(items, ROOT_INO, fmt_vers))
-    return RootDirectory(inode, find_xattr(items, ROOT_INO, ACCESS_NAME) if inode.next_xattr_id else None)

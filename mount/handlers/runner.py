@@ -124,14 +124,10 @@ class OperationRunner:
         The kernel blocks write-back of the file until the reply, and a revocation may be waiting for that write-back.
         In that case the truncate runs under the revoked lock.
         """
-        found = self.cache.known(ino)
 
         async def change(through: Executor) -> InodeItem:
             old_size = await self.run_through(through, _resize, ino, size, caller)
-            found.size_state().seen(size)
-            # The kernel's own truncation blocks on the pages of readers that wait for offline data past the new EOF.
-            self.cache.pages.wake_waiters(ino)
-            self.cache.written(ino)
+            self.cache.resized(ino, size)
             if size <= old_size:
                 await self._finish_truncate(through, ino)
             if and_then is not None:

@@ -70,6 +70,7 @@ The modules:
                          one kernel cache each
     name_checks          expiry of the dentries that another node has made wrong
     forced_lookups       removal of wrong dentries while their expiry is blocked
+    entries              the entries for a listing, and which of them need attributes
     directories          entries of directories that are listed repeatedly
     stale_ranges         cached pages that direct I/O has made stale
     bulk_write_back      write-back of dirty pages in large requests

@@ -303,6 +303,13 @@ class KernelInodeCache:
             found.set_ids = False
             self._invalidate_attributes(ino, found)
 
+    def resized(self, ino: int, size: int) -> None:
+        """Record that a truncate or a fallocate has just left a file with this size."""
+        self.known(ino).size_state().seen(size)
+        # The kernel's own truncation blocks on the pages of readers that wait for offline data past the new EOF.
+        self.pages.wake_waiters(ino)
+        self.written(ino)
+
     def _invalidate_attributes(self, ino: int, found: CachedInode) -> None:
         found.kept = found.has_acls = False
         self.directories.outdate(ino)

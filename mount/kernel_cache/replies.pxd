@@ -11,7 +11,8 @@ from scoutfs.mount.kernel_cache.inodes cimport KernelInodeCache
 @cython.final
 cdef class Replies:
     cdef KernelInodeCache _cache
-    cdef object _client, _root, _own_call
+    cdef readonly object root
+    cdef object _client, _own_call
 
     @cython.locals(found=CachedInode, entry=Entry)
     cdef Entry _attributes(self, InodeItem inode)

@@ -12,6 +12,7 @@ import errno
 import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from stat import S_IFDIR, S_ISDIR
 from typing import Any, cast
 
@@ -23,18 +24,24 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.files.acl import ACL_NAMES
 from scoutfs.files.data.unwritten import read_recounted_inode
 from scoutfs.files.errors import DamagedItem, Stale
+from scoutfs.files.inode import AnyInode, decode_inode
 from scoutfs.files.inode_item import InodeItem, read_inode_item
+from scoutfs.files.items import Items
 from scoutfs.files.namespace.directory import entry_ino
 from scoutfs.files.namespace.rename import Names
 from scoutfs.files.store import read_lock
 from scoutfs.files.xattr.reading import find_xattr
 from scoutfs.format.acl import ACCESS_NAME
 from scoutfs.format.superblock import ROOT_INO
+from scoutfs.mount.callers.threads import is_write, may_submit_io, system_call, truncated_size
 from scoutfs.mount.control.root_guard import RootGuard
 from scoutfs.mount.control.tree import FIRST_INO
+from scoutfs.mount.fuse.handlers import Report
 from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, Request, attributes_of
+from scoutfs.mount.fuse.root import RootDirectory
 from scoutfs.mount.kernel_cache.bulk_write_back import WriteBackHandle
 from scoutfs.mount.kernel_cache.directories import decode
+from scoutfs.mount.kernel_cache.file_size import existing
 from scoutfs.mount.kernel_cache.inode_state import CachedInode
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.kernel_cache.kernel_size import Need
@@ -47,17 +54,31 @@ It has no name that could change, and none by which an overlay could revalidate 
 """
 _PROGRAM = Purpose.NONE
 
+_Find = Callable[[int, int], Awaitable[tuple[int | None, int]]]
+"""Search of a file's extents.  It takes the whence and offset of lseek(2), and returns (result or None, size)."""
+
 
 class Replies:
     """Builder of replies, which records what the kernel will cache.  Its methods raise ScoutfsError or OSError.
 
-    root: source of the root directory's attributes
+    root, report, acl: see `RootGuard`
     """
 
-    def __init__(self, client: VolumeClient, cache: KernelInodeCache, root: RootGuard) -> None:
+    def __init__(
+        self, client: VolumeClient, cache: KernelInodeCache, root: RootDirectory, report: Report, acl: bool
+    ) -> None:
         self._client = client
         self._cache = cache
-        self._root = root
+        self.root = RootGuard(
+            root,
+            partial(client.ask, read_lock(ROOT_INO), _root_directory, client.fmt_vers),
+            lambda: client.has_leader,
+            report,
+            acl=acl,
+            may_lead_to_mounts=lambda name: cache.directory_names.may_lead_to_mounts(ROOT_INO, name),
+            take_own_change=self._take_changed_root,
+            try_read=partial(client.try_ask, read_lock(ROOT_INO), _root_directory, client.fmt_vers),
+        )
         self._own_call = cache.own_calls.of
 
     def inode(self, ino: int, for_stat: bool = False) -> InodeItem:
@@ -170,13 +191,17 @@ class Replies:
 
     async def _of_root(self, pid: int, waits: bool) -> Entry:
         cache = self._cache
-        root, is_current = await self._root.for_reply(waits=waits)
+        root, is_current = await self.root.for_reply(waits=waits)
         if waits and is_current and cache.dentries.is_unsafe(ROOT_INO):
             await cache.name_checks.admit(ROOT_INO, pid)
-            root, is_current = await self._root.for_reply()
+            root, is_current = await self.root.for_reply()
         if waits and not is_current and await cache.name_checks.admit_unread(ROOT_INO):
-            root, is_current = await self._root.for_reply()
+            root, is_current = await self.root.for_reply()
         return self._attributes(cast(InodeItem, root.inode)) if is_current else attributes_of(root.inode, 0)
+
+    def _take_changed_root(self) -> AnyInode | None:
+        value = self._cache.take_changed_root()
+        return decode_inode(ROOT_INO, value, self._client.fmt_vers) if value else None
 
     # -- GETXATTR ------------------------------------------------------------------------------------------------------
 
@@ -205,7 +230,7 @@ class Replies:
         return self._own_call(request).is_probe
 
     async def _root_access_list(self, waits: bool) -> bytes | None:
-        root, is_current = await self._root.for_reply(waits=waits)
+        root, is_current = await self.root.for_reply(waits=waits)
         if not is_current:
             self._cache.uncached(ROOT_INO)
         self._cache.acl_replied(ROOT_INO)
@@ -514,8 +539,13 @@ class Replies:
         await self._cache.sizes.use_inode_lock(ino, own.state)
         raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
 
-    async def truncate_skipped(self, ino: int, size: int) -> InodeItem:
-        """Return the inode for Linux's own truncate after a failed direct write, unless it would change the size."""
+    async def own_truncate(self, ino: int, size: int, pid: int) -> InodeItem | None:
+        """Return None if a truncate through a descriptor comes from a program.  Otherwise it must change nothing.
+
+        Then return the inode, or raise OSError (EAGAIN) if its size is another.
+        """
+        if not await self._undoes_failed_write(ino, size, pid):
+            return None
         state = self._cache.known(ino).size_state()
         state.attributes_answered(size)  # the kernel has not raised its size for the parts of the write that succeeded
         inode: InodeItem = await settled(call(self.inode, ino))
@@ -525,6 +555,31 @@ class Replies:
             await self._cache.sizes.prepare(ino, Need.SET)
             raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
         return inode
+
+    async def _undoes_failed_write(self, ino: int, size: int, pid: int) -> bool:
+        """Return True if a truncate is the kernel's cleanup after a failed O_DIRECT write, not a call by a program.
+
+        The kernel then truncates the file to its cached size, through the descriptor.  That size may be stale, so the
+        truncate could discard what other nodes have appended.  A write from a bad address fails without sending a
+        request, so the thread's current system call is checked as well.  In doubt, the result is True.
+        """
+        found = self._cache.known(ino)
+        if not found.writers:
+            return False
+        has_failed = found.size_state().has_failed(pid, size)
+        # After a write that failed only in part, the kernel's size is below the bounds that we have for it.
+        is_cached_size = found.size_state().may_be(size)
+        if not (has_failed or is_cached_size):
+            return False
+        call = await system_call(pid) if pid else b""
+        if is_write(call):
+            return True
+        if truncated_size(call) is not None:
+            return False
+        # The call cannot be identified for an io_uring thread, a 32-bit program or a hidden caller.
+        if has_failed:
+            return is_cached_size or not call or may_submit_io(call)
+        return found.shared > 0
 
     async def fallocate(self, ino: int, end: int | None, change: Callable[[], Awaitable[None]]) -> None:
         """Run the `change` of a FALLOCATE until its reply is safe.  The kernel will raise its size to `end`, if any."""
@@ -542,6 +597,35 @@ class Replies:
                 is_done = end is None or size.size >= end
         finally:
             await settled(sizes.end_change(ino))
+
+    # -- LSEEK ---------------------------------------------------------------------------------------------------------
+
+    async def seek_data(self, ino: int, offset: int, find: _Find) -> int | None:
+        """Answer SEEK_DATA.  A mapping may have dirty pages where the volume still has holes."""
+        found, size = await find(os.SEEK_DATA, offset)
+        end = size if found is None else found
+        if offset >= end or not self._cache.pages.may_be_dirty(ino, offset, end):
+            return found
+        if not await self._cache.pages.write_back(ino, (offset, end)):
+            return offset
+        found, _ = await find(os.SEEK_DATA, offset)
+        return found
+
+    async def seek_hole(self, ino: int, offset: int, find: _Find) -> int | None:
+        """Answer SEEK_HOLE, with the same care as `seek_data`."""
+        pages = self._cache.pages
+        hole, size = await find(os.SEEK_HOLE, offset)
+        while hole is not None and hole < size and pages.may_be_dirty(ino, hole, size):
+            next_data, _ = await find(os.SEEK_DATA, hole)
+            end = max(next_data or size, hole + 1)
+            if not await pages.write_back(ino, (hole, end)):
+                return size
+            hole, size = await find(os.SEEK_HOLE, hole)
+            if hole is None:  # another node has truncated the file
+                return size if offset < size else None
+            if hole < end:
+                break
+        return hole
 
     # -- OPEN ----------------------------------------------------------------------------------------------------------
 
@@ -590,6 +674,11 @@ class Replies:
         if ino is None or not self._cache.pages.is_mappable(ino) or (inode := self._cache.known(ino).latest) is None:
             raise OSError(errno.ENOENT, os.strerror(errno.ENOENT))
         return inode
+
+
+def _root_directory(items: Items, fmt_vers: int) -> RootDirectory:
+    inode = existing(read_inode_item(items, ROOT_INO, fmt_vers))
+    return RootDirectory(inode, find_xattr(items, ROOT_INO, ACCESS_NAME) if inode.next_xattr_id else None)
 
 
 def _stale() -> OSError:

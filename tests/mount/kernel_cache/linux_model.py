@@ -15,8 +15,7 @@ import trio
 
 from scoutfs.host import scheduling
 from scoutfs.mount.control.tree import FIRST_INO
-from scoutfs.mount.handlers import files
-from scoutfs.mount.kernel_cache import file_size, inodes, pruning
+from scoutfs.mount.kernel_cache import file_size, inodes, pruning, replies
 from scoutfs.mount.kernel_cache.own_calls import OwnCall, OwnCalls, Purpose
 from tests.mount.fakes import UnreachableMount
 from tests.mount.file_inode import PAGE, FileInode
@@ -219,7 +218,7 @@ async def running(choices: random.Random) -> AsyncIterator[Linux]:
         unseen = mock.AsyncMock(return_value=b"")
         with (
             mock.patch.multiple(scheduling, _read=linux.proc, read_status=lambda tid: linux.proc(tid, "status")),
-            mock.patch.object(files, "system_call", unseen),
+            mock.patch.object(replies, "system_call", unseen),
             mock.patch.object(file_size, "holds_inode_lock", linux.holds_inode_lock),
         ):
             yield linux
