@@ -40,6 +40,9 @@ _CALENDAR_UNITS = ("mo", "month", "months", "y", "yr", "year", "years")
 _DIGITS = r"0[xX][0-9a-fA-F]+|[0-9]+(?:,[0-9]+)*(?:\.[0-9]*)?|\.[0-9]+"
 _TERM = rf"\+?({_DIGITS})\s*([A-Za-z%]*)"
 _THOUSANDS = r"[1-9][0-9]{0,2}(?:,[0-9]{3})+"
+_NAMED_OFFSET = (
+    r"(?<![/a-z])(?!jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]{3,}([+-])([0-9]{1,2}?)(?::?([0-9]{2}))?\b"
+)
 _LENGTH_MAX = 100
 
 
@@ -102,15 +105,30 @@ def parse_time_of_day(text: str) -> int:
     raise BadValue(f"'{text}' is not a time of day, such as 08:00, 17:30 or 6pm")
 
 
-def parse_percent(text: str) -> float:
-    """Parse a percentage from 0 to 100, such as `80`, `80%` or `0.5 %`."""
+def refuse_named_offset(text: str) -> None:
+    """Raise BadValue for a time zone like `UTC+2`, which is west of Greenwich in POSIX, and east elsewhere."""
+    if found := re.search(_NAMED_OFFSET, text, re.IGNORECASE):
+        sign, hours, minutes = found.groups("00")
+        side = "east" if sign == "+" else "west"
+        raise BadValue(
+            f"'{text}' is ambiguous, because programs read {found[0]} in opposite ways: for a time zone {side} of"
+            f" Greenwich, write only the offset, as in {sign}{hours:0>2}:{minutes}"
+        )
+
+
+def parse_percent(text: str, *, is_whole: bool = False) -> float:
+    """Parse a percentage from 0 to 100, such as `80`, `80%` or, unless it `is_whole`, `0.5 %`."""
     wrong = BadValue(f"'{text}' is not a percentage, such as 80%")
     digits, unit = _one_term(text, wrong)
     if unit not in ("", "%"):
         raise wrong
     numerator, denominator = _fraction(text, digits)
     percent = numerator / denominator
-    if not unit and 0 < percent < 1:
+    is_share = not unit and 0 < percent < 1
+    if is_whole and not percent.is_integer():
+        meant = round(percent * 100 if is_share else percent)
+        raise BadValue(f"'{text}' is not a whole percentage, such as {min(max(meant, 1), 100)}%")
+    if is_share:
         raise BadValue(f"'{text}' is ambiguous: write {percent * 100:g}% or {percent:g}%")
     return _within(text, percent, 0, 100, "%")
 

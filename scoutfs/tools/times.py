@@ -10,7 +10,7 @@ lazy from datetime import UTC, datetime, timedelta, timezone, tzinfo
 lazy from dateutil import parser as dates  # type: ignore[import-untyped]
 
 from scoutfs.errors import BadValue
-from scoutfs.host.amounts import TIME_OF_DAY, parse_milliseconds, parse_number
+from scoutfs.host.amounts import TIME_OF_DAY, parse_milliseconds, parse_number, refuse_named_offset
 
 _NANOSECONDS = 1_000_000_000
 _DECIMALS = 9
@@ -76,8 +76,7 @@ def _calendar_time(text: str, now_ns: int) -> int:
 def _written_date(text: str, now: datetime) -> datetime:
     """Parse a date that is not in ISO 8601.  Without a year, it is the latest one that is not in the future."""
     ambiguous = BadValue(f"'{text}' is ambiguous: write the year, month and day, as in 2026-05-01")
-    if re.search(r"[A-Za-z]{3}[+-][0-9]", text):  # UTC+3 is west of Greenwich in POSIX, and east of it elsewhere
-        raise BadValue(f"'{text}' is ambiguous: write the time zone as an offset, such as +03:00")
+    refuse_named_offset(text)
 
     def zone(name: str | None, offset: int | None) -> tzinfo | None:
         if offset is not None:

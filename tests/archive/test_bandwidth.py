@@ -45,6 +45,8 @@ def test_it_is_stored_in_a_form_that_can_be_typed_again(typed: str, stored: str)
         ("08:00-18:00 2M", "time zones"),
         ("08:00-18:00 2M, Europe/Atlantis", "not a time zone"),
         ("08:00-18:00 2M, CET", "not a size"),
+        ("08:00-18:00 2M, UTC+2", r"east of Greenwich, write only the offset, as in \+02:00"),
+        ("08:00-18:00 2M gmt-3:30", "west of Greenwich, write only the offset, as in -03:30"),
         ("8-18 2M, UTC", "not a time of day"),
         ("08:00-24:01 2M, UTC", "not a time of day"),
         ("08:00-18:00, UTC", "neither a range"),

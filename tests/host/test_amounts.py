@@ -86,6 +86,12 @@ def test_a_refusal_names_the_text_and_a_remedy(parse, text):
         parse(text)
 
 
+@pytest.mark.parametrize(("text", "hint"), [("0.9", "90%"), ("0.9%", "1%"), ("89.9", "90%"), ("100.7", "100%")])
+def test_the_hint_for_a_whole_percentage_is_one(text, hint):
+    with pytest.raises(BadValue, match=f"such as {hint}$"):
+        parse_percent(text, is_whole=True)
+
+
 @pytest.mark.parametrize("parse", PARSERS)
 def test_what_only_python_takes_for_a_number_is_refused(parse):
     for text in ("", "-1", "nan", "inf", "1e3", "1_0", "0o7", "0b1", "٣", "9" * 5000):

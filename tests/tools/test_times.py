@@ -38,6 +38,7 @@ def berlin():
         *[(text, 0) for text in (f"@{NOON}", f"{NOON}", "2 weeks ago", "14d ago")],
         *[(text, -12) for text in ("2026-05-01", "20260501")],
         ("30.04.2026 12:00", -24),
+        ("30-Apr-2026 12:00", -24),
         ("Dec 31 12:00", -121 * 24 + 1),
         ("now", 14 * 24),
         ("Yesterday", 13 * 24),
@@ -59,6 +60,13 @@ def test_meaning(text, hours):
 def test_an_ambiguous_time_is_refused_with_an_example(text):
     with pytest.raises(BadValue, match=r"such as|as in"):
         parse_time(text, NOW)
+
+
+@pytest.mark.parametrize(("zone", "offset"), [("UTC+2", "+02:00"), ("GMT-11", "-11:00"), ("UTC+0530", "+05:30")])
+def test_the_hint_for_a_zone_with_a_name_and_an_offset_has_that_offset(zone, offset):
+    with pytest.raises(BadValue) as refusal:
+        parse_time(f"2026-05-01 12:00 {zone}", NOW)
+    assert str(refusal.value).endswith(f"as in {offset}")
 
 
 @pytest.mark.parametrize("parse", [lambda text: parse_time(text, NOW), arguments.time])

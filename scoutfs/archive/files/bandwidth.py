@@ -8,7 +8,7 @@ lazy from datetime import datetime, tzinfo
 
 lazy from dateutil import tz  # type: ignore[import-untyped]
 
-from scoutfs.host.amounts import SIZE_UNITS, BadValue, parse_rate, parse_time_of_day
+from scoutfs.host.amounts import SIZE_UNITS, BadValue, parse_rate, parse_time_of_day, refuse_named_offset
 
 UNLIMITED = "unlimited"
 RATE_MIN = 1024
@@ -56,6 +56,7 @@ class Schedule(NamedTuple):
 @lru_cache(maxsize=8)
 def parse_schedule(text: str) -> Schedule:
     """Parse a rate, or a list of a rate, windows and a time zone in any order.  Raises BadValue."""
+    refuse_named_offset(text)
     rates, windows, zones = list[int | None](), list[DailyRange](), list[str]()
     # A comma between digits belongs to a number, unless a time of day follows it.
     for part in re.split(r";|(?<![0-9]),|,(?![0-9]++(?!:))", " ".join(text.split())):

@@ -44,10 +44,7 @@ def _long_duration(text: str) -> int:
 
 
 def _whole_percent(text: str) -> int:
-    percent = parse_percent(text)
-    if not percent.is_integer():
-        raise BadValue(f"'{text}' is not a whole percentage, such as {int(percent) + 1}%")
-    return int(percent)
+    return int(parse_percent(text, is_whole=True))
 
 
 _PERCENT = _Amount(_whole_percent, {"%": 1})
