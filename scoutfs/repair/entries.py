@@ -79,7 +79,7 @@ class Entries:
         """Add one copy of a directory entry.  If the item's key and value disagree on a field, the key is trusted."""
         ino = item.key.first if copy is Copy.LINK else int.from_bytes(item.value[:8], "little")
         # Sort later positions first: if two entries have the same name, the later one replaced the earlier one.
-        self._copies.add(_RECORD.pack(directory, _MASK - pos, copy, ino, item.seq) + item.value[_DIRENT.size :])
+        self._copies.add(_RECORD.pack(directory, _MASK - pos, copy, ino, item.seq) + name_in(item))
 
     def add_deletion(self, item: BlockItem) -> None:
         """Take note of a deletion item, if it deletes a copy of a directory entry."""
@@ -289,6 +289,11 @@ class Entries:
             Key(Zone.FS, entry.ino, FsType.LINK_BACKREF, entry.directory, entry.pos),
         ):
             self._output.item(key, value, entry.seq)
+
+
+def name_in(item: BlockItem) -> bytes:
+    """Return the name in a copy of a directory entry."""
+    return item.value[_DIRENT.size :]
 
 
 def _legal(name: bytes) -> bytes:

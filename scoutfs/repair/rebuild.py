@@ -124,6 +124,9 @@ def rebuild(
     for ino in table.inos:
         if has_lost_log or ino in survivors.doubts:
             named.add(ino, Reason.OLDER)
+    for ino in survivors.indexed.difference(survivors.deleted, evidence.unfinished):
+        if table.find(ino) is None:
+            named.add_vanished(ino, *survivors.former_names.get(ino, (0, 0, b""))[1:])
     found = entries.unnamed()
     for ino in found:
         named.add(ino, Reason.LOST_FOUND)

@@ -35,6 +35,7 @@ from scoutfs.host.sorter import Sorter
 from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.intent_log import latest_items
 from scoutfs.metadata.salvage import Search, merge_results
+from scoutfs.repair.entries import name_in
 from scoutfs.repair.suspect_inodes import Doubts, Ranges
 from scoutfs.storage.device import Device, DeviceError
 
@@ -65,6 +66,8 @@ class SurvivingItems:
     progress: called with the number of blocks read
     doubts: the inodes that may be outdated or incomplete; final only after iteration has finished
     deleted: the inodes in `doubts` that are known to be deleted, and whose items are skipped; final at the same time
+    indexed: the inodes that exist according to the inode index, and whose items may have been in a lost block
+    former_names: (seq, directory, name) of a name that each of those has in an older leaf, if there is one
     is_mixed: True if a parent and free space records are both lost, so that outdated leaves may be used
     """
 
@@ -88,7 +91,9 @@ class SurvivingItems:
         self.is_mixed = False
         self.doubts = Doubts()
         self.deleted: set[int] = set()
-        self._indexed: set[int] | None = None  # the inodes in `doubts` that exist, if the inode index can tell
+        self.indexed: set[int] = set()
+        self.former_names: dict[int, tuple[int, int, bytes]] = {}
+        self._existing: set[int] | None = None  # the inodes in `doubts` that exist, if the inode index can tell
         if evidence.lost:
             self._salvage()
             self._walker, self._trees = self._begin()
@@ -127,7 +132,7 @@ class SurvivingItems:
             return False
         if ino in self.deleted or (item.key.type == FsType.INODE and item.flags & ItemFlag.DELETION):
             return True
-        return self._indexed is not None and ino not in self._indexed
+        return self._existing is not None and ino not in self._existing
 
     def _extents(self, allocator: Any) -> Iterator[Extent]:
         for item in self._walker.items(allocator.root, TreeRules("", FREE_EXTENTS)):
@@ -201,7 +206,8 @@ class SurvivingItems:
             self._salvage_versions(ranges)
         if any(loss.tree and loss.unreadable for loss in losses):
             is_index_whole = not any(loss.unreadable.overlaps(*_INODE_INDEX) for loss in losses)
-            self._indexed = self._indexed_doubts() if is_index_whole else None
+            self._existing = self._indexed_doubts() if is_index_whole else None
+            self.indexed |= self._existing or set()
 
     def _indexed_doubts(self) -> set[int] | None:
         """Return the inodes in `doubts` that have an entry in the inode index, or None if there are too many."""
@@ -225,6 +231,7 @@ class SurvivingItems:
                 index.add((item.key.type, item.key.second, item.key.third))
                 if len(index) > _INDEX_MAX:
                     return
+        self.indexed = {ino for *_, ino in index}
         found: dict[int, tuple[int, int]] = {}
         free = self._evidence.used.gaps(META_START_BLKNO) if index else ()
         for leaf in Search(self._meta, self._super.fsid, self._progress).leaves(free, misses_max=_NEVER_USED):
@@ -235,6 +242,7 @@ class SurvivingItems:
             newest: dict[int, int] = {}
             for item in items:
                 newest[item.key.first] = max(newest.get(item.key.first, 0), item.seq)
+                self._note_name(item)
             for item in items:
                 if item.key.type == FsType.INODE and item.key in ranges and self._is_current(item, index):
                     version = newest[item.key.first], blkno
@@ -244,6 +252,13 @@ class SurvivingItems:
             for item in self._items_of(blkno):
                 if found.get(item.key.first, (0, 0))[1] == blkno and item.key in ranges:
                     self._salvaged.add(_packed(item))
+
+    def _note_name(self, item: BlockItem) -> None:
+        key = item.key
+        is_link = (key.zone, key.type) == (Zone.FS, FsType.LINK_BACKREF) and not item.flags & ItemFlag.DELETION
+        if is_link and key.first in self.indexed:
+            name = item.seq, key.second, name_in(item)
+            self.former_names[key.first] = max(self.former_names.get(key.first, name), name)
 
     def _is_current(self, item: BlockItem, index: Container[tuple[int, int, int]]) -> bool:
         try:

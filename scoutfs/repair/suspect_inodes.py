@@ -77,7 +77,7 @@ class Reason(IntFlag):
     """A reason why a file is listed in the report of a repair."""
 
     LOST = 1
-    """The inode is lost; only its name survived."""
+    """The inode is lost; only its name or its entry in the inode index survived."""
     OLDER = 2
     """The file may have reverted to an older state, because its inode is in `Doubts`."""
     LOST_DATA = 4
@@ -123,16 +123,35 @@ class AffectedFiles:
         """List an inode that was lost, with its former directory and name."""
         self._notes.add(_NOTE.pack(ino, Reason.LOST, directory) + name)
 
+    def add_vanished(self, ino: int, directory: int, name: bytes) -> None:
+        """List a lost inode with a name that may be outdated, or with directory 0.  `add_lost` replaces that name."""
+        self._notes.add(_NOTE.pack(ino, Reason.LOST | Reason.OLDER, directory) + name)
+
     def find_paths(self, paths_of: Callable[[int], list[bytes]]) -> None:
         """Resolve the listed inodes to paths.  `paths_of` returns the paths of an inode in the repaired volume."""
+        directories = {_NOTE.unpack_from(note)[2] for note in self._notes}
+        lost_directories: dict[int, tuple[int, bytes]] = {}
+        for note in self._notes:
+            ino, _, directory = _NOTE.unpack_from(note)
+            if directory and ino in directories:
+                lost_directories.setdefault(ino, (directory, note[_NOTE.size :]))
+
+        def paths_in(directory: int, name: bytes) -> list[bytes]:
+            for _ in lost_directories:  # outdated names can form a cycle
+                if directory not in lost_directories:
+                    break
+                directory, parent_name = lost_directories[directory]
+                name = parent_name + b"/" + name
+            return [path.rstrip(b"/") + b"/" + name for path in paths_of(directory)]
+
         for _, group in groupby(self._notes, key=lambda note: note[:8]):
             reasons = 0
-            paths = []
+            paths: list[bytes] = []
             for note in group:
                 ino, reason, directory = _NOTE.unpack_from(note)
                 reasons |= reason
-                if directory:
-                    paths += [path.rstrip(b"/") + b"/" + note[_NOTE.size :] for path in paths_of(directory)]
+                if directory and not (paths and reason & Reason.OLDER):
+                    paths += paths_in(directory, note[_NOTE.size :])
             if reasons & Reason.LOST:
                 reasons = Reason.LOST
             for path in paths or paths_of(ino) or [b""]:

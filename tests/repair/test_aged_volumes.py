@@ -3,12 +3,15 @@
 import functools
 import random
 import re
+import stat
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.files import caller
+from scoutfs.files.acl import set_attribute
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import Inode
 from scoutfs.files.rebuild import LOST_FOUND
@@ -17,12 +20,15 @@ from scoutfs.format.keys import FsType, Key, Zone
 from scoutfs.fsck.replayed import check_replayed
 from scoutfs.metadata.shared_trees.replay_view import read_logs
 from scoutfs.repair.repair import Repaired, repair_volume
+from scoutfs.repair.suspect_inodes import Reason
 from scoutfs.storage.device import Device
 from scoutfs.storage.volume import Volume
 from tests.budget import SEED, budget, soak
 from tests.memory import MemoryIO
 from tests.repair.aged import STATES, Block, Images, age, blocks_by_kind
-from tests.world.world import simulate
+from tests.world import steps
+from tests.world.operations import Operations
+from tests.world.world import World, simulate
 
 pytestmark = pytest.mark.long
 
@@ -191,3 +197,39 @@ def test_states_are_mixed_only_if_free_space_records_are_lost_too():
     assert result.rebuilt[0].is_mixed
     after = Reader(images).files
     assert not list(faults(volume.files, after, {*volume.files, *after}, {file.ino for file in result.files()}))
+
+
+def _lose_a_directory_with_its_files(world: World) -> tuple[Images, dict[bytes, int]]:
+    """Return a volume without any block that has the latest state of a directory, and the inodes that were in it."""
+
+    def merge() -> Operations:
+        steps.unmount(world, client)
+        steps.mount_all(client)
+        world.sleep(5)
+        return Operations(client)
+
+    _, client = world.start(1, 1, meta_blocks=4096)
+    node = Operations(client)
+    for name in b"user.a", b"user.b":  # they push the other inodes out of the leaf of the inode index
+        node.run(set_attribute, ROOT, name, bytes(60_000), caller.ROOT)
+    inos = {b"top": node.make(b"top", mode=stat.S_IFDIR | 0o755)}
+    inos[b"early"] = node.make(b"early", at=inos[b"top"])
+    node = merge()
+    node.write(inos[b"early"], 0, b"data")
+    inos[b"latecomer"] = node.make(b"latecomer", at=inos[b"top"])
+    merge()
+    steps.unmount(world, *world.hosts)
+    images = world.storage.copy_volume()
+    for blkno in range(4096):
+        if b"latecomer" in images["meta"].read(blkno << 16, 1 << 16):
+            images["meta"].write(blkno << 16, bytes(1 << 16))
+    return images, inos
+
+
+def test_a_file_that_is_lost_with_all_copies_of_its_name_is_listed():
+    """The inode index tells that it existed, and an older leaf in a free block may have its name."""
+    run = simulate(_lose_a_directory_with_its_files)
+    assert not run.failure, run.report()
+    images, inos = run.value
+    lost = {file.ino: file.path for file in repair(images).files() if file.reasons == Reason.LOST}
+    assert lost == {inos[b"top"]: b"/top", inos[b"early"]: b"/top/early", inos[b"latecomer"]: b""}
