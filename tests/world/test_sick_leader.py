@@ -98,6 +98,30 @@ def test_slow_commits_complete_while_the_fence_record_cannot_be_written(world: W
     world.wait_until(lambda: steps.count_in_logs("fenced rid", leader), "the fence", 20.0)
 
 
+@pytest.mark.parametrize("next_write", ["slow", "hangs"])
+@simulated
+def test_a_slow_write_that_completes_restarts_the_evict_timeout(world: World, next_write: str) -> None:
+    """Both nodes look the same when the first timeout would end, and a fence would discard the slow one's file."""
+    leader, holder = steps.start(world, 1, 1, OPTIONS)
+    holder.run(SystemCalls.write_file, "unsynced", b"data")
+    holder.adapter.delay_next("write", META, 7.0, "mount.scoutfs")
+    began = world.now
+    waiter = leader.start(SystemCalls.exists, "unsynced")
+    world.sleep(6.0)
+    flush = holder.adapter.flush
+    delays = [7.0 if next_write == "slow" else 1000.0]
+
+    def flush_slowly(fd: int) -> None:
+        if delays:
+            world.scheduler.sleep(delays.pop())
+        flush(fd)
+
+    holder.adapter.flush = flush_slowly
+    assert waiter.result(9.0 + 5.0) == (next_write == "slow")
+    assert world.now - began >= 14.0
+    assert steps.fenced(world) == ([] if next_write == "slow" else [holder])
+
+
 @simulated
 def test_the_only_healthy_member_succeeds_the_leader(world: World) -> None:
     *sick, healthy = steps.start(world, 4, 0, OPTIONS)
