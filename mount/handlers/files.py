@@ -247,6 +247,7 @@ class ReadWriteFiles(FileLookup):
         self._replies.unlink(dir_ino, name, self._unlinked(inode))
 
     def rename(self, names: Names, flags: int, request: Request) -> Awaitable[None] | None:
+        self._staging.before_rename(names.old_dir, names.old_name, request.pid)
         moves = [names]
         if flags and flags & RenameFlag.EXCHANGE:
             moves.append(Names(names.new_dir, names.new_name, names.old_dir, names.old_name))

@@ -33,6 +33,7 @@ from scoutfs.files.inode import SIZE_MAX, read_inode
 from scoutfs.files.inode_item import InodeItem, read_inode_item
 from scoutfs.files.items import NUMBER_MAX, Items
 from scoutfs.files.long_scans import Progress
+from scoutfs.files.namespace.directory import find_entry
 from scoutfs.files.namespace.links import links
 from scoutfs.files.store import GrantNeeded, read_lock
 from scoutfs.files.xattr.reading import find_xattr
@@ -77,6 +78,8 @@ The archiver needs none of the kernel's locks, so the recall can still complete.
 """
 REFUSAL_LOG_INTERVAL = 600.0
 """Minimum number of seconds between two log lines about calls that `norecall` has failed."""
+RENAMERS_MAX = 1024
+"""Number of threads whose last rename is remembered with `norecall`."""
 
 
 class _Failure(NamedTuple):
@@ -125,6 +128,8 @@ class StagingWaits:
         self._log = log
         self._may_recall = may_recall
         self._refusal_logged_at = float("-inf")
+        self._renamed: dict[int, int] = {}
+        """Inode that each thread has last renamed with `norecall`, by thread ID, newest last."""
         self.waiters = DataWaiters()
         self.watched: dict[int, _Watch] = {}
         self._calls = Calls()
@@ -203,12 +208,25 @@ class StagingWaits:
                     # Any revocation during the wait skipped these pages, so they may be stale.
                     pages.invalidate_after_reply(waiter.ino, *locks.pages)
 
+    def before_rename(self, dir_ino: int, name: bytes, pid: int) -> None:
+        """Let the thread `pid` open the file that it renames, even with `norecall`.
+
+        Python's `fileinput` renames a file before it opens it, and deletes it even if the open fails.  Raises Wait.
+        """
+        if not self._may_recall() and (entry := self._client.try_ask(read_lock(dir_ino), find_entry, dir_ino, name)):
+            self._renamed.pop(pid, None)
+            self._renamed[pid] = entry.ino
+            if len(self._renamed) > RENAMERS_MAX:
+                del self._renamed[next(iter(self._renamed))]
+
     async def check_open(self, inode: InodeItem, flags: int, pid: int) -> None:
         """Raise OfflineError if `norecall` forbids the thread `pid` to open a file, because it could read offline data.
 
         Failing the read instead would be too late: `perl -pi` takes that for EOF, and replaces the file.
         """
         if not inode.offline_blocks or self._may_recall() or not _is_for_reading(flags):
+            return
+        if self._renamed.get(pid) == inode.ino:
             return
         # Linux leaves O_TRUNC out of an OPEN.
         if not (flags & os.O_TRUNC or opens_to_truncate(await _call_of(pid))):

@@ -154,3 +154,15 @@ def test_a_remount_changes_the_option_even_on_a_read_only_mount(site: Site):
         site.cluster.run("mount.scoutfs", "-o", f"remount,ro,{options}", site.volume.device, str(mount.directory))
         assert ("norecall" in (mount.directory / ".scoutfs/options").read_text().split(",")) == fails
         assert python(site, mount.directory / f"remount{number}", "read(fd, 1)").returncode == fails
+
+
+def test_an_edit_that_begins_with_a_rename_recalls_the_file(site: Site):
+    """`fileinput` deletes the renamed file even if it cannot open it."""
+    path, _ = site.file("edited")
+    path.write_text("old\n")
+    site.archive("release", path)
+    edit = f"import fileinput\nfor line in fileinput.input('{path}', inplace=True): print(line.upper(), end='')"
+    site.cluster.run(sys.executable, "-Sc", edit)
+    assert path.read_text() == "OLD\n"
+    site.archive("release", path)
+    assert REFUSAL in site.cluster.run("sh", "-c", f"mv {path} {path}.1; cat {path}.1", check=False).stderr
