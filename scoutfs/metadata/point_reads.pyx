@@ -35,14 +35,15 @@ cdef struct Found:
 
 @cython.final
 cdef class PointReader:
-    def __init__(self, snapshot):
-        self._snapshot, self._by_group, self._by_root = snapshot, {}, {}
+    def __init__(self, snapshot, passed_max):
+        self._snapshot, self._by_group, self._by_root, self._passed_max = snapshot, {}, {}, passed_max
 
     cpdef tuple first(self, bytes low, bytes high):
         cdef Key start, last
         cdef Found found, other
         cdef bint is_included = True, exists
         cdef int order
+        cdef Py_ssize_t pause_at = self.passed + self._passed_max
         parse_key(low, &start)
         parse_key(high, &last)
         cdef list trees = self._by_group.get(start.first // LOCK_GROUP)
@@ -52,7 +53,7 @@ cdef class PointReader:
             btrees = [btree for _, btree in self._snapshot.trees_with(low, low)]
             trees = [self._by_root.setdefault(btree.root, Tree(btree)) for btree in btrees]
             self._by_group[start.first // LOCK_GROUP] = trees
-        while True:
+        while self.passed < pause_at:
             exists = False
             for tree in trees:
                 if (<Tree>tree).first(&start, is_included, &last, &other):
@@ -65,6 +66,7 @@ cdef class PointReader:
                 return sort_form(&found.key), found.value[: found.size]
             start, is_included = found.key, False
             self.passed += 1
+        return sort_form(&start), None
 
 
 @cython.final

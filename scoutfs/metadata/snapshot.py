@@ -124,6 +124,10 @@ class Snapshot(Batches):
         """Yield the items from `first` to `last` in non-empty batches, last batch first.  Each batch is ascending."""
         return self._descending(self._cursors(first, last), first, last)
 
+    def end_of_leaves(self, first: bytes, last: bytes) -> bytes:
+        """Return the highest key, at most `last`, up to which a read from `first` needs only one leaf of each tree."""
+        return min(last, *(cursor.at(first).last for cursor in self._cursors(first, last)))
+
     def _cursors(self, first: bytes, last: bytes) -> Cursors:
         """Return cursors for the trees that may have items from `first` to `last`."""
         return Cursors(Cursor(btree, tree) for tree, btree in self.trees_with(first, last))

@@ -1,10 +1,12 @@
 """Volumes with the sizes that mkfs chooses for small devices, from empty to full."""
 
 import itertools
+from typing import Any
 
 import pytest
 import trio
 
+from scoutfs.client.volume.transaction import NodeTransaction
 from scoutfs.client.volume.transactions import RETRY_PAUSE
 from scoutfs.files.acl import set_attribute
 from scoutfs.files.caller import ROOT
@@ -77,15 +79,17 @@ def test_a_refused_node_causes_the_merge_that_frees_the_metadata_of_deleted_file
         host.mount(steps.AUTO)
     needed = AllocatorWatermarks.of_volume(4096, world.volume().super.total_data_blocks).needed_to_join(3)
     writer = leader if role == "leader" else client
-    names = []
-    while server_free(world) > needed - 50:
-        names.append(str(len(names)))
-        writer.inside.call(add_metadata, Operations(writer).asynchronous, names[-1].encode(), 50)
-        writer.inside.call(writer.inside.files.commit)
-        world.sleep(15)
-    for name in names[:3]:
-        writer.run(SystemCalls.unlink, name)
-    world.sleep(60)
+    names: list[str] = []
+    numbers = itertools.count()
+    while server_free(world) >= needed:  # again if a merge was due anyway, and has freed the deleted files
+        while server_free(world) > needed - 50:
+            names.append(str(next(numbers)))
+            writer.inside.call(add_metadata, Operations(writer).asynchronous, names[-1].encode(), 50)
+            writer.inside.call(writer.inside.files.commit)
+            world.sleep(15)
+        for _ in range(3):
+            writer.run(SystemCalls.unlink, names.pop(0))
+        world.sleep(60)
     late.cut()  # so that the mount command returns before the refusal, and the node keeps asking
     assert late.start_mount().wait()
     late.heal()
@@ -179,6 +183,26 @@ def test_three_writers_on_the_least_metadata_have_large_transactions(world: Worl
     for job in [host.start(create, f"d{host.nr}") for host in hosts]:
         job.result(600.0)
     assert sum(map(commits, hosts)) < 30
+
+
+@pytest.mark.long
+@simulated
+def test_transactions_stay_large_if_the_list_does_not_cover_the_log_tree(world: World) -> None:
+    async def burst(node: AsyncOperations) -> None:
+        for number in range(600):
+            await add_metadata(node, b"%d" % number, 1)
+
+    def measured(transaction: NodeTransaction, cache: Any) -> None:
+        room, estimate = transaction.allocator.room, transaction.blocks_needed(cache)
+        prepare(transaction, cache)
+        assert room - transaction.allocator.room <= estimate
+
+    prepare = NodeTransaction.prepare
+    NodeTransaction.prepare = measured
+    world.has_intent_log = True
+    [host] = world.start(1, meta_blocks=4096)
+    host.inside.call(burst, Operations(host).asynchronous)
+    assert commits(host) < 15
 
 
 @simulated

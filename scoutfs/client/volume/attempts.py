@@ -19,7 +19,7 @@ from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 import trio
 
 from scoutfs.client.volume.held_locks import OperationLocks
-from scoutfs.client.volume.item_cache import ItemCache, RootsNeeded
+from scoutfs.client.volume.item_cache import ItemCache, RootsNeeded, SearchPaused
 from scoutfs.client.volume.lock_client import LockClient
 from scoutfs.client.volume.mutex import MetadataMutex
 from scoutfs.client.volume.quotas import NodeQuotas, TotalsNeeded
@@ -133,7 +133,7 @@ class Attempts:
             raise trio.WouldBlock
         try:
             return self._mutex.try_run(question, (self._cache,) + arguments)  # noqa: RUF005 - faster if compiled
-        except (RootsNeeded, StaleBlockError) as error:
+        except (RootsNeeded, StaleBlockError, SearchPaused) as error:
             raise trio.WouldBlock from error
 
     async def run(self, operation: Callable[Concatenate[WriteBatch, P], Result], *a: P.args, **k: P.kwargs) -> Result:

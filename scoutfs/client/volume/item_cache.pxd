@@ -18,13 +18,14 @@ cdef class ItemCache:
     cdef public long long known_gen
     cdef readonly object _snapshot
     cdef readonly ChangedItems _items
-    cdef readonly dict _deleted
+    cdef readonly list _gaps
     cdef readonly set new_inodes
+    cdef readonly Py_ssize_t deletions
     cdef PointReader _points
 
     cpdef bytes lookup(self, bytes key)
 
-    @cython.locals(passed=Py_ssize_t)
+    @cython.locals(passed=Py_ssize_t, at=Py_ssize_t)
     cpdef tuple next(self, bytes key, bytes last=*)
     cdef Py_ssize_t _passed_in_trees(self) except -1
     cdef tuple _stored_first(self, bytes first, bytes last)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import errno
 import struct
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Container, Iterator, Sequence
 from itertools import chain
 
@@ -19,10 +19,11 @@ from scoutfs.client.volume.item_map import ChangedItems
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.batch import ItemChange
 from scoutfs.files.items import key_of
+from scoutfs.files.long_scans import ScanPaused
 from scoutfs.files.store import ChangeKind, ItemConflict
 from scoutfs.format.btree_columns import Leaf
 from scoutfs.format.keys import FsType, Zone
-from scoutfs.locks.ranges import LOCK_GROUP
+from scoutfs.locks.ranges import inode_lock
 from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY, after
 from scoutfs.metadata.log_tree_writer import DirtyItems
@@ -35,8 +36,10 @@ _CREATE_FORCE, _DELETE_FORCE = ChangeKind.CREATE_FORCE, ChangeKind.DELETE_FORCE
 _FS, _INODE_INDEX, _INODE = Zone.FS, Zone.INODE_INDEX, FsType.INODE
 _TYPE_AT = 9
 """Offset of the type field in a key of zone FS, right after the inode number."""
-_GAPS_MAX, _INODES_MAX = 4, 256
-"""Number of runs of deletion items that are remembered for an inode, and number of such inodes."""
+PASSED_MAX = 4096
+"""Number of deletion items after which a search pauses."""
+_BOUNDS_MAX = 1 << 15
+"""Number of bounds of gaps at which all are forgotten.  A paused search needs the gaps that its request has passed."""
 _SINGLY = 4
 """Number of items that a range query reads individually before it switches to batches.
 
@@ -56,6 +59,12 @@ class RootsNeeded(ScoutfsError):
         super().__init__("the roots of the trees are not known", errno.EAGAIN)
 
 
+class SearchPaused(ScanPaused):
+    """Pause in a long run of deletion items.  The cache remembers the progress for as long as the node has the lock."""
+
+    keeps_locks = True
+
+
 class ItemCache:
     """A node's view of the items that its cluster locks cover; implements `scoutfs.files.store.ItemStore`.
 
@@ -64,7 +73,7 @@ class ItemCache:
 
     Before reading, the caller must check that `known_gen` is at least the lock's generation (see
     `LockClient.refresh_gen`).  Reads raise RootsNeeded or StaleBlockError if newer roots must be installed, and pass on
-    errors from `Snapshot`.  Not thread-safe.
+    errors from `Snapshot`.  Reads of a range also raise SearchPaused.  Not thread-safe.
     """
 
     def __init__(self, blocks: BlockReader, write_seq: Callable[[bytes], int]) -> None:
@@ -79,12 +88,14 @@ class ItemCache:
         """Callback that receives each list of changes after it has been applied."""
         self.new_inodes: set[bytes] = set()
         """Keys of the inode items that were created since the last commit."""
+        self.deletions = 0
+        """Upper bound on the number of uncommitted deletion items."""
         self._write_seq = write_seq
         self._snapshot: Snapshot | None = None
         self._points: PointReader | None = None
         self._items = ChangedItems()
-        self._deleted: dict[bytes, list[tuple[bytes, bytes]]] = {}
-        """Gaps: half-open key ranges with only deletion items, by the key prefix of their inode, newest last.
+        self._gaps: list[bytes] = []
+        """Sorted bounds of the gaps, which are half-open key ranges of zone FS with only deletion items.
 
         A truncate or a deletion queries the same range at each step, and would pass all that it has deleted so far.
         """
@@ -109,7 +120,7 @@ class ItemCache:
         """
         if self._snapshot is None or self._snapshot.roots != roots:
             self._snapshot = Snapshot(self.blocks, roots)
-            self._points = PointReader(self._snapshot)
+            self._points = PointReader(self._snapshot, PASSED_MAX)
         self.known_gen = gen
         if barrier == self.barrier:
             self._items.drop_committed()
@@ -134,35 +145,38 @@ class ItemCache:
             batch = next(self._batches(key, last, _FEW), None)
             return None if batch is None else (batch.keys[0], batch.values[0])
         begin = key
-        if self._deleted:
-            for gap in self._deleted.get(key[:_TYPE_AT], ()):
-                if gap[0] <= key < gap[1]:
-                    begin, key = min(begin, gap[0]), gap[1]
+        if self._gaps and (at := bisect_right(self._gaps, key)) & 1:
+            key = self._gaps[at]
         passed = -self._passed_in_trees()
         found = None
         while key <= last:
             changed = self._items.first(key, last)
             stored = self._stored_first(key, last if changed is None else changed.key)
-            if changed is None or (stored is not None and stored[0] != changed.key):
-                found = stored
+            if changed is not None and (stored is None or stored[0] == changed.key):
+                stored = changed.key, None if changed.is_deletion else changed.value
+                passed += changed.is_deletion
+            if stored is None:
                 break
-            if not changed.is_deletion:
-                found = changed.key, changed.value
+            if stored[1] is not None:
+                found = stored[0], stored[1]
                 break
-            key = after(changed.key)
-            passed += 1
+            key = after(stored[0])
+            if passed + self._passed_in_trees() >= PASSED_MAX:
+                self._mark(begin, key, True)
+                raise SearchPaused
         if passed + self._passed_in_trees() > _FEW:
-            self._add_gap(begin, after(last) if found is None else found[0])
+            self._mark(begin, after(last) if found is None else found[0], True)
         return found
 
     def _passed_in_trees(self) -> int:
         return 0 if self._points is None else self._points.passed
 
-    def _add_gap(self, begin: bytes, end: bytes) -> None:
-        gaps = [gap for gap in self._deleted.pop(begin[:_TYPE_AT], ()) if gap[0] < begin or end < gap[1]]
-        self._deleted[begin[:_TYPE_AT]] = [*gaps, (begin, end)][-_GAPS_MAX:]
-        if len(self._deleted) > _INODES_MAX:
-            del self._deleted[next(iter(self._deleted))]
+    def _mark(self, begin: bytes, end: bytes, is_gap: bool) -> None:
+        """Add the half-open range from `begin` to `end` to the gaps, or take it out of them."""
+        if len(self._gaps) >= _BOUNDS_MAX:
+            self._gaps.clear()
+        low, high = bisect_left(self._gaps, begin), bisect_right(self._gaps, end)
+        self._gaps[low:high] = [bound for bound, at in ((begin, low), (end, high)) if at % 2 != is_gap]
 
     def items(self, first: bytes = FIRST_KEY, last: bytes = LAST_KEY) -> Iterator[tuple[bytes, bytes]]:
         """Yield (key, value) for the items from `first` to `last`, in key order.  One lock must cover the range."""
@@ -185,7 +199,10 @@ class ItemCache:
             return
         # Begin each batch at an item, because `next` passes deletion items much faster than a merge does.
         while first <= last and (found := self.next(first, last)) is not None:
-            batch = next(self._batches(found[0], last, size))
+            end = last
+            if self._items.get(found[0]) is not None and not self._items.is_complete(first):
+                end = self._stored.end_of_leaves(found[0], last)  # the next stored item may be behind a long gap
+            batch = next(self._batches(found[0], end, size))
             yield batch
             first, size = after(batch.keys[-1]), min(4 * size, _MANY)
 
@@ -221,11 +238,8 @@ class ItemCache:
             raise RootsNeeded
         return self._snapshot
 
-    def _stored_first(self, first: bytes, last: bytes) -> tuple[bytes, bytes] | None:
-        """Return (key, value) of the first item from `first` to `last` in the B-trees, or None if there is none.
-
-        Both keys must belong to the same inode.
-        """
+    def _stored_first(self, first: bytes, last: bytes) -> tuple[bytes, bytes | None] | None:
+        """Search the B-trees like `PointReader.first`."""
         if self._items.is_complete(first):
             return None
         if self._points is None:
@@ -303,6 +317,7 @@ class ItemCache:
         if kind is _DELETE or kind is _DELETE_FORCE:
             if persistent:
                 self._items.put(change.lock, key, b"", seq, True, False, is_deletion=True)
+                self.deletions += 1
             else:
                 self._items.drop(key)
             return
@@ -313,8 +328,8 @@ class ItemCache:
             self._items.put(change.lock, key, change.value, seq, persistent, is_new_inode)
             if is_new_inode:
                 self.new_inodes.add(key)
-        if self._deleted and key[:_TYPE_AT] in self._deleted:
-            self._split_gaps(key)
+        if self._gaps and bisect_right(self._gaps, key) & 1:
+            self._mark(key, after(key), False)
 
     def _add(self, change: ItemChange, seq: int, persistent: bool) -> None:
         """Accumulate a delta into the uncommitted delta item with the same key.
@@ -332,13 +347,6 @@ class ItemCache:
         elif known is not None:
             self._items.drop(change.key)
 
-    def _split_gaps(self, key: bytes) -> None:
-        """Take the key of a new item out of the gaps of its inode."""
-        gaps = []
-        for begin, end in self._deleted[key[:_TYPE_AT]]:
-            gaps += [(begin, key), (after(key), end)] if begin <= key < end else [(begin, end)]
-        self._deleted[key[:_TYPE_AT]] = gaps[-_GAPS_MAX:]
-
     # -- committing --------------------------------------------------------------------------------------------------
 
     @property
@@ -350,6 +358,17 @@ class ItemCache:
     def dirty_bytes(self) -> int:
         """Estimated number of bytes that the uncommitted items will take up in a B-tree."""
         return self._items.dirty_bytes
+
+    def ranges_changed(self, lasts: Sequence[bytes]) -> int:
+        """Return how many of the consecutive key ranges that end at `lasts` have uncommitted items."""
+        count, first = 0, FIRST_KEY
+        while (key := self._items.first_dirty(first)) is not None:
+            count += 1
+            at = bisect_left(lasts, key)
+            if at >= len(lasts) - 1:
+                break
+            first = after(lasts[at])
+        return count
 
     def is_inode_dirty(self, ino: int) -> bool:
         """Return True if an inode has uncommitted changes to its attributes, data, directory entries or links."""
@@ -379,6 +398,7 @@ class ItemCache:
         revived: keys of items that replaced deletion items in the log tree; older trees may still contain these keys
         """
         self.barrier += 1
+        self.deletions = 0
         self.new_inodes.clear()
         self._items.mark_committed(log, revived)
 
@@ -407,7 +427,8 @@ class ItemCache:
         """Drop the cached items that a revoked lock covers.  Raises ScoutfsError (EIO) if any are uncommitted."""
         if self._items.is_dirty(start):
             raise ScoutfsError("items under a revoked lock are not committed", errno.EIO)
-        self._deleted = {inode: gaps for inode, gaps in self._deleted.items() if _lock_of(inode) != start}
+        if self._gaps and start[0] == _FS:
+            self._mark(start, after(inode_lock(int.from_bytes(start[1:_TYPE_AT], "big")).end.sort_bytes), False)
         self._items.drop_under(start)
 
 
@@ -422,8 +443,3 @@ def _second_of(key: bytes) -> int:
     for byte in key[10:18]:
         second = second << 8 | byte
     return second
-
-
-def _lock_of(inode: bytes) -> bytes:
-    """Return the name of the lock that covers the inode with this key prefix."""
-    return key_of(Zone.FS, int.from_bytes(inode[1:], "big") // LOCK_GROUP * LOCK_GROUP, 0, 0, 0, 0)

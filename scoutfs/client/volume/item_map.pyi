@@ -69,6 +69,9 @@ class ChangedItems:
     def is_inode_dirty(self, key: bytes) -> bool:
         """Return True if the inode that `key` belongs to has a dirty item at or after `key`."""
 
+    def first_dirty(self, key: bytes) -> bytes | None:
+        """Return the key of the first dirty item at or after `key`, or None."""
+
     def dirty_locks(self) -> list[bytes]: ...
     def dirty_items(self, log: int) -> tuple[Columns, Columns]:
         """Return the sorted dirty items in two groups, for a commit to the log tree with the number `log`.

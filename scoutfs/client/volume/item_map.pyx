@@ -122,6 +122,12 @@ cdef class ChangedItems:
         cdef Slot* slot = _first_dirty(self, &first)
         return slot is not NULL and slot.key.zone == first.zone and slot.key.first == first.first
 
+    def first_dirty(self, bytes key):
+        cdef Key first
+        parse_key(key, &first)
+        cdef Slot* slot = _first_dirty(self, &first)
+        return None if slot is NULL else sort_form(&slot.key)
+
     def dirty_locks(self):
         cdef Position at = Position(0, -1)
         cdef Slot* slot

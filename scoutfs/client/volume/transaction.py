@@ -32,6 +32,9 @@ RESERVE = 16
 FANOUT = 910
 """Maximum number of children of a B-tree block."""
 
+JOINED_LEAVES = 16
+"""Number of changed leaves that a deletion counts for, because it can join a chain of nearly empty ones."""
+
 
 class OwnLog:
     """State of this node's log tree that is carried over from one transaction to the next.
@@ -168,11 +171,22 @@ class NodeTransaction:
         """Return an upper estimate of the number of metadata blocks that the commit will allocate."""
         new_leaves = 2 * cache.dirty_bytes // LEAF_SPACE + 1
         # A changed leaf may take two blocks: even a small item can split it, and a deletion can dirty its neighbour.
-        leaves = 2 * min(cache.dirty_count, self._leaves) + new_leaves
+        leaves = 2 * self._changed_leaves(cache) + new_leaves
         parents = leaves // 100 + self._trees.items.root.height + 1
         search = 2 + len(self._entries) * ENTRY_MAX_SIZE // LEAF_SPACE
         extents = 4 + 4 * min(self.space.pending_extents, 1 + self.space.pending_extents // 200)
         return leaves + parents + search + extents + 3
+
+    def _changed_leaves(self, cache: ItemCache) -> int:
+        """Return an upper bound on the number of leaves of the log tree that the commit changes."""
+        most = min(cache.dirty_count, self._leaves)
+        root = self._trees.items.root
+        # Counting takes time, and saves commits only on small volumes, whose lists cannot cover the whole tree.
+        if root.height == 2 and 2 * most > self.allocator.room // 2:
+            block = self._writer.reader.cache.peek(root.ref)
+            if isinstance(block, Parent) and JOINED_LEAVES * cache.deletions < most:
+                return min(most, cache.ranges_changed(block.keys) + JOINED_LEAVES * cache.deletions)
+        return most
 
     @property
     def _leaves(self) -> int:

@@ -24,7 +24,7 @@ from scoutfs.client.volume.held_locks import Holding, KernelSide, OperationLocks
 from scoutfs.client.volume.ino_pools import INO_MAX, InoPools
 from scoutfs.client.volume.inodes import OpenInodes
 from scoutfs.client.volume.intent_log import IntentLog
-from scoutfs.client.volume.item_cache import ItemCache, RootsNeeded
+from scoutfs.client.volume.item_cache import ItemCache, RootsNeeded, SearchPaused
 from scoutfs.client.volume.last_commit import commit_for_the_last_time
 from scoutfs.client.volume.lock_client import Downgrade, Holder
 from scoutfs.client.volume.locking import Locking
@@ -290,7 +290,7 @@ class VolumeClient:
                 return self._mutex.try_run(question, (self._cache,))
             except FetchNeeded as needed:
                 fetches_left = await self._fetcher.fetch(needed.ref, fetches_left)
-            except trio.WouldBlock, RootsNeeded, StaleBlockError:
+            except trio.WouldBlock, RootsNeeded, StaleBlockError, SearchPaused:
                 pass
         while True:
             await self.client.renewals.wait_valid()
@@ -304,6 +304,8 @@ class VolumeClient:
                 fetches_left = await self._fetcher.fetch(needed.ref, fetches_left)
             except (RootsNeeded, StaleBlockError) as error:
                 await self._roots.renew(error)
+            except SearchPaused:
+                await next_turn()
 
     async def run_locked[Result](self, operation: Callable[..., Result], *a: Any, **k: Any) -> Result:
         """Run an operation, waiting for locks, block reads and commits as needed.  This is the slow path of `run`."""

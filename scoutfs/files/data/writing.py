@@ -221,7 +221,7 @@ def need_online(batch: WriteBatch, inode: InodeItem, end: int | None = None) -> 
     try:
         check_online(batch, inode, batch.space.total_blocks, progress, end)
     except ScanPaused as paused:
-        paused.keeps_locks = "is_repeated" in progress  # or another node could make it start over forever
+        paused.keeps_locks |= "is_repeated" in progress  # or another node could make it start over forever
         # A release between the steps changes meta_seq, unless that is the seq of the open transaction already.
         progress.setdefault("meta_seq", None if inode.meta_seq == batch.seq else inode.meta_seq)
         raise

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from scoutfs.client.volume.item_cache import ItemCache, RootsNeeded
+from scoutfs.client.volume.item_cache import ItemCache, RootsNeeded, SearchPaused
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.batch import ItemChange
 from scoutfs.files.items import fs_key
@@ -20,7 +20,7 @@ from scoutfs.files.store import (
 from scoutfs.format.btree_columns import Leaf
 from scoutfs.format.keys import FsType, InodeIndexType, Key, Zone
 from scoutfs.locks.ranges import lock_of
-from scoutfs.metadata.btree import NO_ROOT, Root, after
+from scoutfs.metadata.btree import LAST_KEY, NO_ROOT, Btree, Root, after
 from scoutfs.metadata.snapshot import Roots
 from tests.budget import budget, soak
 from tests.format.blocks import Given
@@ -324,6 +324,56 @@ def test_a_new_item_is_found_in_a_range_previously_skipped_as_deleted(by_other_m
     else:
         mount.cache.apply([put(ChangeKind.CREATE, keys[30])])
     assert [list(batch.keys) for batch in mount.cache.batches(keys[0], keys[-1])] == [[keys[30]]]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_search_pauses_in_long_runs_of_deletion_items(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    """The runs are in the trees or among the changes, and some follow a changed item."""
+    monkeypatch.setattr("scoutfs.client.volume.item_cache.PASSED_MAX", 10)
+    rng, mount = random.Random(seed), a_mount()
+    keys = [fs_key(GROUPS[0] << 10, FsType.DATA_EXTENT, n) for n in range(1600)]
+    mount.trees.fs = dict.fromkeys(keys, (1, 0, b""))
+    kept = keys[::200]
+    mount.trees.logs[2, 1] = {key: (2, 1, b"") for key in keys[:1400] if key not in kept}
+    mount.trees.publish()
+    mount.refresh()
+    mount.cache.apply([put(ChangeKind.DELETE, key) for key in keys[1401:]])
+    added = [*rng.sample(sorted(mount.trees.logs[2, 1]), 3), keys[1201]]
+    mount.cache.apply([put(ChangeKind.CREATE, key) for key in set(added)])
+    leaves: list[bytes] = []
+    leaf = Btree.leaf
+    monkeypatch.setattr(Btree, "leaf", lambda tree, key: leaves.append(key) or leaf(tree, key))
+    found, pauses = [], 0
+    while (first := after(found[-1]) if found else keys[0]) <= keys[-1]:
+        leaves.clear()
+        try:
+            batch = next(mount.cache.batches(first, keys[-1]), None)
+        except SearchPaused:
+            pauses += 1
+        else:
+            if batch is None:
+                break
+            found += batch.keys
+        assert len(leaves) < 20
+    assert found == sorted({*kept, *added})
+    assert 140 <= pauses <= 160
+    assert [key for key, _ in mount.cache.items(keys[0], keys[-1])] == found
+
+
+def test_the_changed_ranges_and_the_deletions_are_counted() -> None:
+    mount = a_mount()
+    keys = [fs_key(GROUPS[0] << 10, FsType.XATTR, n) for n in range(50)]
+    lasts = [*keys[9:40:10], LAST_KEY]
+    mount.trees.fs[keys[45]] = (1, 0, b"")
+    mount.trees.publish()
+    mount.refresh()
+    for at, count in (9, 1), (0, 1), (10, 2), (19, 2), (30, 3), (49, 4), (20, 5):
+        mount.cache.apply([put(ChangeKind.CREATE, keys[at])])
+        assert mount.cache.ranges_changed(lasts) == count
+    mount.cache.apply([put(ChangeKind.DELETE, keys[45]), put(ChangeKind.DELETE, keys[0])])
+    assert mount.cache.deletions == 1
+    mount.trees.commit(1, mount.cache)
+    assert mount.cache.deletions == mount.cache.ranges_changed(lasts) == 0
 
 
 def test_an_item_created_and_deleted_in_a_transaction_leaves_nothing() -> None:

@@ -9,13 +9,14 @@ from unittest import mock
 import pytest
 import trio
 
+from scoutfs.client.volume import item_cache
 from scoutfs.files import quota_usage
 from scoutfs.files.acl import set_attribute
 from scoutfs.files.attributes import NewAttributes, set_attributes
 from scoutfs.files.caller import ROOT
 from scoutfs.files.data import extents
 from scoutfs.files.data.archive import punch_offline, release
-from scoutfs.files.data.truncate import set_size
+from scoutfs.files.data.truncate import finish_truncate, set_size
 from scoutfs.files.data.writing import preallocate, write
 from scoutfs.files.errors import OfflineError, QuotaExceeded
 from scoutfs.files.quota import add_rule
@@ -146,3 +147,34 @@ def test_another_node_cannot_keep_a_truncate_from_finishing(world: World) -> Non
             assert tenant.run(set_size, ino, LAST, USER).size == LAST
         is_done = True
         tenant.other_node.remove(tenant.names[ino], tenant.top)
+
+
+@pytest.mark.parametrize("way", ["query", "operation"])
+@simulated
+def test_runs_of_deleted_extents_are_passed_in_steps(world: World, way: str) -> None:
+    def starts(items: Any) -> list[int]:
+        attempts[turns.count] += 1
+        if way == "operation":
+            items.open(ino)
+        return [extent.start for extent in extents.read_extents(items, ino, files.total_data_blocks, 0)]
+
+    async def search() -> list[int]:
+        with turns:
+            return await (files.run(starts) if way == "operation" else reader.asynchronous.ask(ino, starts))
+
+    item_cache.PASSED_MAX = 2  # each scenario runs in a process of its own
+    attempts = Counter[int]()
+    turns = Turns()
+    with tenant_of(world) as tenant:
+        reader = tenant.other_node
+        files = reader.files
+        ino = fragmented(tenant)
+        for node in reader, tenant.node:
+            # Until its tree is merged, the extents of one node need deletion items in the tree of the other.
+            node.inside.call(node.inside.background.stop)
+        reader.run(set_size, ino, BLOCK, USER)
+        while not reader.run(finish_truncate, ino):
+            pass
+        tenant.run(set_size, ino, 2 * BLOCK, USER)
+        assert reader.inside.call(search) == [0]
+        assert len(attempts) >= MANY // 3
