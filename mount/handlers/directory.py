@@ -16,6 +16,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.files.data.unwritten import read_recounted_inode
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import Items
+from scoutfs.files.long_scans import ScanPaused
 from scoutfs.files.store import inode_request, read_lock
 from scoutfs.format.payloads import LockMode
 from scoutfs.locks.ranges import LOCK_GROUP
@@ -116,8 +117,8 @@ def _read_all(items: Items, inos: list[int], fmt_vers: int) -> dict[int, InodeIt
         try:
             if (inode := read_recounted_inode(items, ino, fmt_vers)) is not None:
                 found[ino] = inode
-        except RootsNeeded, StaleBlockError:
-            raise  # this is not corruption: the read will be retried with newer roots
+        except RootsNeeded, StaleBlockError, ScanPaused:
+            raise  # this is not corruption: the read will be repeated
         except ScoutfsError as error:
             found[ino] = error
     return found
