@@ -1,8 +1,11 @@
+# cython: annotation_typing=False, auto_pickle=False
 """Directory listings on a node of a cluster, under cluster locks.
 
 A READDIRPLUS reply includes the attributes of its entries, which the kernel caches along with the dentries.  They are
 omitted if the kernel already has them, or would not cache them.
 """
+
+from __future__ import annotations
 
 from itertools import groupby
 
@@ -117,7 +120,7 @@ def _read_all(items: Items, inos: list[int], fmt_vers: int) -> dict[int, InodeIt
         try:
             if (inode := read_recounted_inode(items, ino, fmt_vers)) is not None:
                 found[ino] = inode
-        except RootsNeeded, StaleBlockError, ScanPaused:
+        except (RootsNeeded, StaleBlockError, ScanPaused):
             raise  # this is not corruption: the read will be repeated
         except ScoutfsError as error:
             found[ino] = error

@@ -1,4 +1,7 @@
+# cython: annotation_typing=False, auto_pickle=False
 """Entries for directory listings, read from the volume or from the node's directory cache."""
+
+from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Sequence

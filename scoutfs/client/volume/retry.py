@@ -1,3 +1,4 @@
+# cython: annotation_typing=False, auto_pickle=False
 """Plain functions that wait by being called again (docs/internals/design.md#request-handlers).
 
 A request handler has no checkpoint, so no lock moves between its checks and its reply.  If it lacks something, it
@@ -5,13 +6,18 @@ raises `Wait` before its first change, and its caller waits and calls it again. 
 do that for locks, blocks and commits.  A handler that has to wait after its change returns an awaitable instead.
 """
 
+from __future__ import annotations
+
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import trio
 
-type Soon[Result] = Result | Awaitable[Result]
+Result = TypeVar("Result")
+Value = TypeVar("Value")
+
+Soon = Result | Awaitable[Result]
 """A result, or an awaitable for it, which the receiver must await without a checkpoint in between."""
 
 
@@ -35,7 +41,7 @@ def wait_for(wait: Callable[..., Awaitable[object]], *arguments: object) -> Wait
     return Wait(call_again)
 
 
-def call[Result](function: Callable[..., Soon[Result]], *arguments: object) -> Soon[Result]:
+def call(function: Callable[..., Soon[Result]], *arguments: object) -> Soon[Result]:
     """Call a function that may raise `Wait`.  If it does, return an awaitable that repeats the call."""
     try:
         return function(*arguments)
@@ -64,14 +70,12 @@ def is_pending(result: object) -> bool:
     return hasattr(result, "__await__")
 
 
-def after[Result](
-    step: Awaitable[object] | None, function: Callable[..., Soon[Result]], *arguments: object
-) -> Soon[Result]:
+def after(step: Awaitable[object] | None, function: Callable[..., Soon[Result]], *arguments: object) -> Soon[Result]:
     """Call a function once a step has ended, which is not repeated if the function has to wait.  None is no step."""
     return function(*arguments) if step is None else _later(step, lambda _: function(*arguments))
 
 
-def then[Value, Result](value: Soon[Value], function: Callable[[Value], Soon[Result]]) -> Soon[Result]:
+def then(value: Soon[Value], function: Callable[[Value], Soon[Result]]) -> Soon[Result]:
     """Call a function with a value, as soon as that is there."""
     return _later(value, function) if is_pending(value) else function(value)  # type: ignore[arg-type]
 

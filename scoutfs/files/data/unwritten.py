@@ -1,4 +1,7 @@
+# cython: annotation_typing=False, auto_pickle=False
 """Count of a file's preallocated blocks, for `st_blocks` (spec 07 §2.11)."""
+
+from __future__ import annotations
 
 from itertools import islice
 
@@ -31,8 +34,8 @@ def read_recounted_inode(items: Items, ino: int, fmt_vers: int) -> InodeItem | N
     inode = read_inode_item(items, ino, fmt_vers)
     if inode is None or not inode.is_regular:
         return inode
-    eof = -(-inode.size // BLOCK_SIZE)
-    has_gaps = inode.online_blocks + inode.offline_blocks < eof
+    eof = (inode.size + BLOCK_SIZE - 1) // BLOCK_SIZE
+    has_gaps = inode.online_blocks < eof - inode.offline_blocks
     if inode.size <= _SMALL and not has_gaps and inode.next_readdir_pos == FIRST_READDIR_POS:
         return inode
     try:
@@ -40,8 +43,8 @@ def read_recounted_inode(items: Items, ino: int, fmt_vers: int) -> InodeItem | N
             set_unwritten_blocks(inode, 0)
             return inode
         extents = list(islice(read_extents(items, ino, NUMBER_MAX, 0 if has_gaps else eof), RECOUNTED_MAX + 1))
-    except DamagedItem, DamagedBlock:
+    except (DamagedItem, DamagedBlock):
         return inode  # the file can still be listed and removed
-    found = sum(extent.length for extent in extents if extent.flags == ExtentFlag.UNWRITTEN)
+    found = sum([extent.length for extent in extents if extent.flags == ExtentFlag.UNWRITTEN])
     set_unwritten_blocks(inode, found if len(extents) <= RECOUNTED_MAX else max(found, unwritten_blocks(inode)))
     return inode

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scoutfs.client.volume.block_runs import BlockRuns, Contents, Run
+from scoutfs.client.volume.block_runs import BlockRuns, Run
 
 BLOCK = 4096
 BLOCKS = 12
@@ -25,13 +25,13 @@ def blocks_of(runs: list[Run]) -> dict[int, bytes]:
 def test_runs_are_a_map_from_blocks_to_contents(steps: list[tuple[str, tuple[int, int]]]) -> None:
     runs, expected = BlockRuns(), dict[int, bytes]()
     for number, (action, (start, end)) in enumerate(steps):
-        contents = Contents(start, memoryview(b"".join(bytes([number + nr]) * BLOCK for nr in range(start, end))))
+        contents = start, memoryview(b"".join(bytes([number + nr]) * BLOCK for nr in range(start, end)))
         blocks = {nr: bytes([number + nr]) for nr in range(start, end)}
         if action == "put":
-            runs.put(Run(start, end, contents))
+            runs.put(Run(start, end, *contents))
             expected |= blocks
         elif action == "put_missing":
-            runs.put_missing(Run(start, end, contents))
+            runs.put_missing(Run(start, end, *contents))
             expected = blocks | expected
         elif action == "cut":
             assert blocks_of(runs.cut(start, end)) == {nr: expected.pop(nr) for nr in blocks if nr in expected}
@@ -39,5 +39,5 @@ def test_runs_are_a_map_from_blocks_to_contents(steps: list[tuple[str, tuple[int
             assert blocks_of(runs.find(start, end)) == {nr: expected[nr] for nr in blocks if nr in expected}
         assert blocks_of(list(runs)) == expected
         assert runs.count == len(expected)
-        assert runs.held == sum({id(run.contents): len(run.contents.data) // BLOCK for run in runs}.values())
+        assert runs.held == sum({id(run.contents): len(run.contents) // BLOCK for run in runs}.values())
     assert [run.start for run in runs] == sorted(run.start for run in runs)

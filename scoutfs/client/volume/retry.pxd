@@ -1,0 +1,3 @@
+"""Types of `retry.py` for Cython."""
+
+cpdef bint is_pending(result) except -1
