@@ -25,8 +25,6 @@ COMPACTION_INTERVAL = 10.0
 """Seconds between requests for compaction work."""
 ROOTS_INTERVAL = 5.0
 """Interval in seconds for checking whether the item cache should be shrunk by fetching newer roots."""
-GATHER = 0.02
-"""Seconds for which unlinked inodes are collected, since each round asks all nodes.  A sync or ENOSPC does not wait."""
 RETRY_INTERVAL = 1.0
 """Seconds between checks of whether unlinked regular files are still in use.  Orphan scans check other inodes."""
 RETRY_SHARE = 10
@@ -194,7 +192,6 @@ class Background:
 
     async def _delete_dropped(self) -> bool:
         await self._files.dropped_inodes.wait()
-        await trio.sleep(GATHER)
         await self._delete_queued()
         return True
 
