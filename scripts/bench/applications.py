@@ -4,14 +4,14 @@ import contextlib
 import grp
 import os
 import pwd
-import smtplib
 import sqlite3
 import subprocess
 import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
+lazy import smtplib
 
-from tests.mounted.cluster import wait_until
+lazy from tests.mounted.cluster import wait_until
 
 INSERT = "INSERT INTO rows VALUES (2)"
 """Statement that adds a row to a `sqlite_database`."""

@@ -1,10 +1,10 @@
 /* Model of a storage array: a FUSE filesystem that consists of one file, which backs a loop device with direct I/O.
  *
- * Usage: array IMAGE MICROSECONDS MOUNT-POINT
+ * Usage: array IMAGE MICROSECONDS NANOSECONDS MOUNT-POINT
  *
  * The mount point is a regular file.  It shows the contents of IMAGE, but changes stay in memory, so IMAGE is never
- * written.  Each read and write completes after MICROSECONDS plus 1 ns per byte, however many are in flight.  Flushes
- * complete immediately, as with a battery-backed cache.
+ * written.  Each read and write completes after MICROSECONDS plus NANOSECONDS per byte, however many are in flight.
+ * Flushes complete immediately, as with a battery-backed cache.
  *
  * dm-delay and null_blk could do this, but the kernels of many test machines lack them.  The program is in C because
  * it shares the CPUs with the filesystem that is being measured.
@@ -34,7 +34,7 @@ struct transfer {
 
 static struct transfer in_flight[IN_FLIGHT_MAX];
 static int in_flight_count;
-static int64_t latency_ns;
+static int64_t latency_ns, ns_per_byte;
 static char *contents;
 static struct stat attributes;
 
@@ -53,7 +53,7 @@ static char *start(fuse_req_t request, off_t offset, size_t length, int is_read)
         errx(1, "I/O past the end of the image");
     in_flight[in_flight_count++] = (struct transfer){
         .request = request,
-        .due_ns = now_ns() + latency_ns + length,
+        .due_ns = now_ns() + latency_ns + ns_per_byte * length,
         .source = is_read ? contents + offset : NULL,
         .length = length,
     };
@@ -129,14 +129,15 @@ int main(int argc, char **argv)
     struct fuse_buf buffer = {0};
     struct fuse_session *session;
 
-    if (argc != 4)
-        errx(2, "usage: array IMAGE MICROSECONDS MOUNT-POINT");
+    if (argc != 5)
+        errx(2, "usage: array IMAGE MICROSECONDS NANOSECONDS MOUNT-POINT");
     map_image(argv[1]);
     latency_ns = atoll(argv[2]) * 1000;
+    ns_per_byte = atoll(argv[3]);
     /* The default slack of 50 microseconds would add a tenth to the latency. */
     prctl(PR_SET_TIMERSLACK, 1000);
     session = fuse_session_new(&arguments, &operations, sizeof(operations), NULL);
-    if (!session || fuse_session_mount(session, argv[3]))
+    if (!session || fuse_session_mount(session, argv[4]))
         return 1;
     while (!fuse_session_exited(session)) {
         struct timespec timeout = {.tv_nsec = complete_due()};

@@ -14,12 +14,14 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from importlib.metadata import version
 from pathlib import Path
+lazy from importlib.metadata import version
 
-from scoutfs.host.paths import sync_directory
-from tests.mounted.cluster import Cluster, Mount, Volume, at_once, wait_until
 from tests.signals import interrupt_on_sigterm
+
+# An emulated guest needs only the workloads, and would take long to import these.
+lazy from scoutfs.host.paths import sync_directory
+lazy from tests.mounted.cluster import Cluster, Mount, Volume, at_once, wait_until
 
 ROWS_VARIABLE = "SCOUTFS_BENCH_ROWS"
 """Environment variable with the file that takes results as lines of JSON."""
@@ -36,6 +38,10 @@ DATA_SIZE = 4 << 30
 
 _PIECE = 16 << 20
 """Size in bytes of the writes that fill a device."""
+
+
+class StaleRead(Exception):
+    """A read has missed a completed write."""
 
 
 @dataclass
@@ -178,17 +184,26 @@ def rate(count: int, work: Callable[[int], object]) -> float:
     return count / (time.perf_counter() - begun)
 
 
+def repeat(work: Callable[[int], object], seconds: float) -> float:
+    """Return calls of `work` per second, with the arguments 0, 1 and so on, until this time has passed."""
+    begun, count = time.perf_counter(), 0
+    while (took := time.perf_counter() - begun) < seconds:
+        work(count)
+        count += 1
+    return count / took
+
+
 def rates(seconds: float, works: list[Callable[[int], object]]) -> list[float]:
     """Run all kinds of work concurrently, each with 0, 1 and so on; return their calls per second."""
     counts = [0] * len(works)
     until = time.monotonic() + seconds
 
-    def repeat(index: int) -> None:
+    def keep_working(index: int) -> None:
         while time.monotonic() < until:
             works[index](counts[index])
             counts[index] += 1
 
-    at_once(*(partial(repeat, index) for index in range(len(works))))
+    at_once(*(partial(keep_working, index) for index in range(len(works))))
     return [count / seconds for count in counts]
 
 
@@ -199,12 +214,20 @@ def creator(top: Path, kind: str) -> Callable[[int], object]:
 
 def turn(paths: list[Path], number: int) -> None:
     """Write to a file through one mount, and read it through another."""
-    writer, reader = paths[number % 2], paths[(number + 1) % 2]
-    text = b"%08d" % number
-    with writer.open("r+b", buffering=0) as file:
-        file.write(text)
-    if reader.read_bytes() != text:
-        raise AssertionError(f"{reader} has not what {writer} was given")
+    write_number(paths[number % 2], number)
+    expect_number(paths[(number + 1) % 2], number)
+
+
+def write_number(path: Path, number: int) -> None:
+    """Open or create a file, and overwrite its start with a number."""
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o644), "wb", buffering=0) as file:
+        file.write(b"%08d" % number)
+
+
+def expect_number(path: Path, number: int) -> None:
+    """Open and read a file.  Raise StaleRead unless it has what `write_number` wrote."""
+    if (found := path.read_bytes()) != b"%08d" % number:
+        raise StaleRead(f"{path} has {found!r}, although {number} was written to it")
 
 
 def operation_rates(top: Path, files: int) -> dict[str, float]:

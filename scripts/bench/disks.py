@@ -22,17 +22,23 @@ def array_disk(cluster: Cluster, image: Path) -> str:
 
     The device lasts as long as the cluster.
     """
+    return shared_array_disk(cluster, image, 1)[0]
+
+
+def shared_array_disk(cluster: Cluster, image: Path, hosts: int, slowdown: int = 1) -> list[str]:
+    """Do the same as `array_disk`, but return a device for each host.  `slowdown` multiplies all delays."""
     program = cluster.directory / "array"
     if not program.exists():
         flags = cluster.run("pkg-config", "--cflags", "--libs", "fuse3").stdout.split()
         cluster.run("cc", "-O2", "-o", str(program), str(Path(__file__).with_name("array.c")), *flags)
     mount_point = cluster.directory / f"array-{image.name}"
     mount_point.touch()
-    # Not `cluster.start`, whose processes are killed first.  This one exits when the loop device is detached.
-    subprocess.run(["setsid", "--fork", program, image, str(LATENCY_US), mount_point], check=True, timeout=30)
+    # Not `cluster.start`, whose processes are killed first.  This one exits when the loop devices are detached.
+    delays = str(LATENCY_US * slowdown), str(slowdown)
+    subprocess.run(["setsid", "--fork", program, image, *delays, mount_point], check=True, timeout=30)
     wait_until(lambda: mount_point.stat().st_size, "the mount of the array")
     try:
-        return direct_loop(cluster, mount_point)
+        return [direct_loop(cluster, mount_point) for _ in range(hosts)]
     finally:
         cluster.run("umount", "--lazy", str(mount_point))
 

@@ -34,8 +34,6 @@ class Work:
     """Minimum speed, relative to ext4."""
     max_requests: float | None = None
     """Target for the FUSE requests per unit."""
-    in_chart: bool = False
-    """True if the README shows it."""
     root_mode: int = FAST_ROOT_MODE
 
 
@@ -83,7 +81,7 @@ _RSYNC = "rsync -a $SOURCE/tree/ tree/"
 _GREP = "grep -rc abc tree"
 _STAT = '$PYTHON -Sc "$STAT" {} < $SOURCE/list'
 
-_IMPORTS = Work("Python imports", _IMPORT, 1, "run", _INSTALL, target=0.7, in_chart=True)
+_IMPORTS = Work("Python imports", _IMPORT, 1, "run", _INSTALL, target=0.7)
 _BUILD = Work(
     "C build",
     "make -s -C project",
@@ -91,7 +89,6 @@ _BUILD = Work(
     preparation="rm -rf project; cp -r $SOURCE/project .",
     needs=("make", "cc"),
     target=0.8,
-    in_chart=True,
 )
 _STATS = Work(
     "stat by absolute path",
@@ -107,26 +104,26 @@ _STATS = Work(
 def _with_default_root(work: Work) -> Work:
     """Return the same work on a volume whose root directory still has the mode that mkfs gave it."""
     what = f"{work.what}, without chmod g="
-    return replace(work, what=what, root_mode=0o755, target=None, max_requests=None, in_chart=False)
+    return replace(work, what=what, root_mode=0o755, target=None, max_requests=None)
 
 
 FIRST = (
-    Work("tar x", "tar xf $SOURCE/tree.tar", FILES, in_chart=True),
-    Work("cp -a", "cp -a tree/part[0-3] copy", 4 * PART_FILES, preparation="mkdir copy", in_chart=True),
+    Work("tar x", "tar xf $SOURCE/tree.tar", FILES),
+    Work("cp -a", "cp -a tree/part[0-3] copy", 4 * PART_FILES, preparation="mkdir copy"),
     Work(
         "cp -a, 4 processes",
         "echo tree/part[4-7] | xargs -n 1 -P 4 cp -a -t copies",
         4 * PART_FILES,
         preparation="mkdir copies",
     ),
-    Work("git clone", "git clone -q --no-hardlinks $SOURCE clone", FILES, needs=("git",), in_chart=True),
+    Work("git clone", "git clone -q --no-hardlinks $SOURCE clone", FILES, needs=("git",)),
     # Git reads all files that have changed in the same second as its index.
     Work("git status, repeated", _STATUS, FILES, preparation=f"sleep 1; {_STATUS}; {_STATUS}", needs=("git",)),
 )
 AFTER_PAUSE = (
-    Work("git status", _STATUS, FILES, needs=("git",), target=0.6, max_requests=0.2, in_chart=True),
-    Work("rsync, nothing to do", _RSYNC, FILES, preparation=_RSYNC, needs=("rsync",), target=0.75, in_chart=True),
-    Work("du", "du -s copy copies", 8 * PART_FILES, in_chart=True),
+    Work("git status", _STATUS, FILES, needs=("git",), target=0.6, max_requests=0.2),
+    Work("rsync, nothing to do", _RSYNC, FILES, preparation=_RSYNC, needs=("rsync",), target=0.75),
+    Work("du", "du -s copy copies", 8 * PART_FILES),
     _IMPORTS,
 )
 """Work that follows one common pause.  Each uses other files, so that none fills the caches for the next."""
@@ -138,18 +135,16 @@ WARM = (
     _with_default_root(_STATS),
     replace(_STATS, what="stat through a symbolic link", command=_STAT.format("link/"), preparation="ln -s tree link"),
     Work("ls -lR, repeated", "ls -lR tree", FILES, preparation="ls -lR tree"),
-    Work("grep -r, cached", _GREP, FILES, preparation=_GREP, in_chart=True),
+    Work("grep -r, cached", _GREP, FILES, preparation=_GREP),
     Work("grep > file", "grep -av needle $SOURCE/tree.tar > lines", FILES),
-    Work("SQLite inserts", '$PYTHON -Sc "$INSERT"', INSERTS, "insert", in_chart=True),
+    Work("SQLite inserts", '$PYTHON -Sc "$INSERT"', INSERTS, "insert"),
     Work("write here, read on another node", '$PYTHON -Sc "$TURNS" turns $OTHER/turns', TURNS, "turn"),
-    Work("cp and sync of a large file", "cp $SOURCE/large .; sync large", LARGE_MIB, "MiB", in_chart=True),
+    Work("cp and sync of a large file", "cp $SOURCE/large .; sync large", LARGE_MIB, "MiB"),
     # last, because the node deletes the inodes afterwards, in the background
-    Work("rm -r", "rm -r copy", 4 * PART_FILES, in_chart=True),
+    Work("rm -r", "rm -r copy", 4 * PART_FILES),
 )
 COLD = (
-    Work(
-        "dd from a large file, uncached", "dd if=large of=/dev/null bs=1M status=none", LARGE_MIB, "MiB", in_chart=True
-    ),
+    Work("dd from a large file, uncached", "dd if=large of=/dev/null bs=1M status=none", LARGE_MIB, "MiB"),
     Work("grep -r, uncached", _GREP, FILES),
 )
 """Work on a filesystem that has just been mounted."""
@@ -157,29 +152,32 @@ COLD = (
 
 def make_sources(source: Path) -> None:
     """Fill an empty directory with the input files, and make it a Git repository of the tree if Git is installed."""
-    chance = random.Random(1)
-    names = _make_tree(source / "tree", chance)
+    names = make_archive(source, FILES)
     (source / "list").write_text("".join(f"{name}\n" for name in names[:PART_FILES]))
-    (source / "large").write_bytes(chance.randbytes(1 << 20) * LARGE_MIB)
+    (source / "large").write_bytes(random.Random(1).randbytes(1 << 20) * LARGE_MIB)
     _make_project(source / "project")
-    # tar stores only whole seconds, and rsync must find the same times.
-    commands = ["find tree -exec touch -d 2020-01-01 {} +", "tar cf tree.tar tree"]
     if shutil.which("git", path=os.defpath):
         commit = "git -c gc.auto=0 -c user.name=a -c user.email=a@example.org commit -qm tree"
-        commands += ["git init -q", "git add tree", commit, "git repack -qad --window=0"]
-    subprocess.run(["sh", "-ec", "\n".join(commands)], cwd=source, env={"PATH": os.defpath}, check=True, timeout=300)
+        _run(source, "git init -q", "git add tree", commit, "git repack -qad --window=0")
 
 
-def _make_tree(top: Path, chance: random.Random) -> list[str]:
-    """Create text files with a median size of 3 KiB, and return their relative paths."""
+def make_archive(source: Path, files: int) -> list[str]:
+    """Create `tree`, with text files of a median size of 3 KiB in ten parts, and `tree.tar`; return their paths."""
+    chance = random.Random(1)
     words = [chance.randbytes(3).hex() + (" " if number % 8 else "\n") for number in range(999)]
     text = " ".join(chance.choices(["abc", *words], k=150_000))
-    names = [f"part{nr // PART_FILES}/module{nr // 100}/unit{nr // 14}/file{nr}.c" for nr in range(FILES)]
+    names = [f"part{nr * 10 // files}/module{nr // 100}/unit{nr // 14}/file{nr}.c" for nr in range(files)]
     for name in names:
         start, size = chance.randrange(500_000), min(int(chance.lognormvariate(8, 1.2)), 400_000)
-        (top / name).parent.mkdir(parents=True, exist_ok=True)
-        (top / name).write_text(text[start : start + size])
+        (source / "tree" / name).parent.mkdir(parents=True, exist_ok=True)
+        (source / "tree" / name).write_text(text[start : start + size])
+    # tar stores only whole seconds, and rsync must find the same times.
+    _run(source, "find tree -exec touch -d 2020-01-01 {} +", "tar cf tree.tar tree")
     return names
+
+
+def _run(source: Path, *commands: str) -> None:
+    subprocess.run(["sh", "-ec", "\n".join(commands)], cwd=source, env={"PATH": os.defpath}, check=True, timeout=300)
 
 
 def _make_project(top: Path) -> None:
