@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import trio
 from trio.testing import memory_stream_pair, wait_all_tasks_blocked
@@ -20,6 +20,7 @@ from scoutfs.metadata.shared_trees.group_commit import GroupCommit, OpenTransact
 from scoutfs.metadata.snapshot import Roots
 from scoutfs.network.connection import Connected, Connection
 from scoutfs.network.framing import Side
+from scoutfs.server import dispatch
 from scoutfs.server.clients import Clients
 from scoutfs.server.fencing.authority import Authority
 from scoutfs.server.fencing.client_recovery import Surroundings
@@ -100,6 +101,7 @@ class World:
         self.ended = trio.Event()
         self.failure: ScoutfsError | None = None
         self.statfs_reads = 0
+        self.roots_reads = 0
         self.statfs_time = 0.01
         self.statfs_error: ScoutfsError | None = None
         self.ports = 50000
@@ -208,10 +210,17 @@ async def serving(
     volume: Volume | None = None,
     refused: set[int] | None = None,
 ) -> AsyncIterator[World]:
+    send_roots = dispatch._send_roots
+
+    def count_and_send(*arguments) -> None:
+        world.roots_reads += 1
+        send_roots(*arguments)
+
     with trio.fail_after(1000):
         async with trio.open_nursery() as nursery:
-            world = World(votes_needed, expected or {}, fsid, term, volume, refused)
-            nursery.start_soon(world.run, nursery)
-            await wait_all_tasks_blocked()
+            with patch.object(dispatch, "_send_roots", count_and_send):
+                world = World(votes_needed, expected or {}, fsid, term, volume, refused)
+                nursery.start_soon(world.run, nursery)
+                await wait_all_tasks_blocked()
             yield world
             nursery.cancel_scope.cancel()
