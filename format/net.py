@@ -4,7 +4,6 @@ import errno
 import struct as _struct
 from dataclasses import dataclass
 from enum import IntEnum, IntFlag
-from typing import NamedTuple
 
 from construct import Bytes, Int8ul, Int16ul, Int64ul, Padding, Struct
 
@@ -13,8 +12,6 @@ from scoutfs.format.fixed import FixedStruct
 
 HEADER_SIZE = 32
 MAX_DATA_LEN = 1100
-PARCEL_MAX = 16_384
-"""Maximum bytes of a parcel, which a response to LOCK may have in addition to `MAX_DATA_LEN` (spec 07 §14)."""
 RESPONSE = 0x01
 """The header flag that marks a response.  No other flags are defined."""
 
@@ -66,7 +63,7 @@ class Command(IntEnum):
     REPORT_LOAD = 202
 
 
-_COMMANDS = {int(command): command for command in Command}
+_COMMANDS = frozenset(Command)
 
 
 class NetError(IntEnum):
@@ -93,9 +90,6 @@ class NetError(IntEnum):
         return 0 if self is NetError.NONE else int(getattr(errno, self.name))
 
 
-_ERRORS = tuple(NetError)
-
-
 class GreetingFlag(IntFlag):
     """Flags of a greeting.  The high bits announce protocol extensions."""
 
@@ -104,7 +98,6 @@ class GreetingFlag(IntFlag):
     QUORUM = 2
     LOAD = 1 << 36
     COMMIT_LOGS = 1 << 40
-    PARCELS = 1 << 41
     GRANT_ROOTS = 1 << 42
     SPACE = 1 << 44
     NOTICES = 1 << 46
@@ -150,7 +143,6 @@ EXTENSIONS = (
     | GreetingFlag.SPACE
     | GreetingFlag.LOAD
     | GreetingFlag.GRANT_ROOTS
-    | GreetingFlag.PARCELS
 )
 """The extensions that a client offers in its greeting.  The server replies with the subset it supports (spec 07 §3)."""
 
@@ -198,16 +190,12 @@ NetStatfs = FixedStruct(
 """Payload of a STATFS response; metadata in 64 KiB blocks, data in 4 KiB blocks (spec 03 §5.4)."""
 
 
-def payload_max(command: int, is_response: bool) -> int:
-    """Return the maximum size of a message's payload in bytes."""
-    return MAX_DATA_LEN + PARCEL_MAX if is_response and command == Command.LOCK else MAX_DATA_LEN
-
-
 class NetHeaderError(FormatError):
     """A message header is invalid, so the connection must be closed (spec 03 §1.4)."""
 
 
-class Header(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Header:
     """A decoded and validated message header.  On the wire, it is followed by `data_len` bytes of payload."""
 
     seq: int
@@ -238,14 +226,14 @@ class Header(NamedTuple):
             raise NetHeaderError(f"unknown command {cmd}")
         if flags & ~RESPONSE:
             raise NetHeaderError(f"unknown flags {flags:#x}")
-        if error >= len(_ERRORS):
+        if error > NetError.ENOLINK:
             raise NetHeaderError(f"unknown error {error}")
+        if data_len > MAX_DATA_LEN:
+            raise NetHeaderError(f"payload of {data_len} bytes, at most {MAX_DATA_LEN} are allowed")
         response = bool(flags & RESPONSE)
-        if data_len > (most := payload_max(cmd, response)):
-            raise NetHeaderError(f"payload of {data_len} bytes, at most {most} are allowed")
         if error and not response:
             raise NetHeaderError(f"request with error {error}")
-        return cls(seq, recv_seq, id, data_len, _COMMANDS[cmd], response, _ERRORS[error])
+        return cls(seq, recv_seq, id, data_len, Command(cmd), response, NetError(error))
 
 
 @dataclass(frozen=True, slots=True)

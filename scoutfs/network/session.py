@@ -10,10 +10,11 @@ as soon as `has_unsent` is true.
 """
 
 from collections import Counter, deque
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from scoutfs.format.block import FormatError
-from scoutfs.format.net import EXTENSIONS, Command, Greeting, GreetingFlag, Header, NetError, payload_max
+from scoutfs.format.net import EXTENSIONS, MAX_DATA_LEN, Command, Greeting, GreetingFlag, Header, NetError
 from scoutfs.network.framing import Frame
 
 BATCH = 16
@@ -38,7 +39,8 @@ class SessionError(FormatError):
     """A protocol violation by the peer.  The connection must be closed."""
 
 
-class PeerRequest(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class PeerRequest:
     """A request from the peer, to be answered with `Session.respond`.  `epoch` identifies the server that sent it."""
 
     command: Command
@@ -47,7 +49,8 @@ class PeerRequest(NamedTuple):
     epoch: int = 0
 
 
-class Response(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Response:
     """The peer's response to our request `id`.  The payload is empty if the response is an error."""
 
     command: Command
@@ -172,8 +175,8 @@ class Session:
         return len(self._responses)
 
     def _queue(self, queued: _Queued) -> int:
-        if len(queued.payload) > (most := payload_max(queued.command, queued.response)):
-            raise FormatError(f"payload has {len(queued.payload)} bytes, the maximum is {most}")
+        if len(queued.payload) > MAX_DATA_LEN:
+            raise FormatError(f"payload has {len(queued.payload)} bytes, the maximum is {MAX_DATA_LEN}")
         seq = self._next_seq
         self._next_seq += 1
         self._open[seq] = queued
