@@ -10,14 +10,14 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 import trio
 
 Result = TypeVar("Result")
 Value = TypeVar("Value")
 
-Soon = Result | Awaitable[Result]
+Soon: TypeAlias = Result | Awaitable[Result]
 """A result, or an awaitable for it, which the receiver must await without a checkpoint in between."""
 
 
