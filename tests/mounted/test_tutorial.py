@@ -19,9 +19,11 @@ from tests.mounted.cluster import Cluster, Scenarios
 
 ROOT = Path(__file__).parents[2]
 PAGES = (ROOT / "README.md", ROOT / "docs/tutorial.md")
+PAGE_TIMEOUT = 240
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(len(PAGES) * PAGE_TIMEOUT + 60)  # on one processor, the pages run one after the other
 def test_the_commands_in_the_documentation_work(clusters: Callable[[str], Cluster], scenarios: Scenarios):
     scenarios({page.stem: partial(follow, page, clusters(page.stem)) for page in PAGES})
 
@@ -57,7 +59,7 @@ def run(script: str, cluster: Cluster) -> str:
         streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
         shell = subprocess.Popen(["bash", "-c", script], env=cluster.environment, start_new_session=True, **streams)
     with contextlib.suppress(subprocess.TimeoutExpired):
-        shell.wait(240)
+        shell.wait(PAGE_TIMEOUT)
     with contextlib.suppress(ProcessLookupError):
         os.killpg(shell.pid, signal.SIGKILL)
     shell.wait(30)
