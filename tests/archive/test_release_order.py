@@ -6,7 +6,7 @@ import pytest
 
 from scoutfs.api import FileUse
 from scoutfs.archive import administration
-from scoutfs.archive.jobs import pipeline, queues, space
+from scoutfs.archive.jobs import pipeline, queues
 from tests.archive.memory_host import block_ranges
 from tests.archive.memory_volume import BLOCK
 from tests.archive.model import COPY_AFTER, DAY, ArchiveModel, release_files
@@ -208,14 +208,3 @@ def test_a_partly_online_file_is_released_unless_it_is_being_recalled(model: Arc
     assert released(model) == set()
     model.let_pass(DAY)
     assert released(model) == {recalling}
-
-
-@pytest.mark.parametrize(("is_slowing", "count"), [(False, 3), (True, pipeline.BATCHES_MAX)])
-def test_writers_that_are_slowed_keep_all_slots_busy(model: ArchiveModel, is_slowing: bool, count: int):
-    add(model, 17)
-    model.scan()
-    started = []
-    batches = pipeline.ReleasePipeline(model.volume, started.append)
-    batches.batch_size = lambda total: BLOCK
-    space.ReleaseChooser(model.volume, batches, is_slowing=lambda: is_slowing).enforce_watermarks()
-    assert len(started) == count

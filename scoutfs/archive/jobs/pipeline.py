@@ -148,16 +148,11 @@ class ReleasePipeline:
         with self.changed:
             return sum(max(it.size - it.freed, 0) for it in self._batches if not (is_soon and it.is_large))
 
-    @property
-    def slots(self) -> int:
-        """Number of further batches that can be in flight."""
-        return BATCHES_MAX - len(self._batches)
-
     def has_slot(self, *, is_large: bool) -> bool:
         """Return True if a batch can start.  Large ones leave a slot free, so that no waiter depends on them."""
         with self.changed:
             large = sum(it.is_large for it in self._batches)
-            return self.slots > 0 and not (is_large and large >= BATCHES_MAX - 1)
+            return len(self._batches) < BATCHES_MAX and not (is_large and large >= BATCHES_MAX - 1)
 
     def is_in_flight(self, ino: int) -> bool:
         """Return True if a batch has the file."""

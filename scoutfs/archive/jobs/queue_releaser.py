@@ -86,7 +86,7 @@ class QueueReleaser:
         self._volume = volume
         self._local_writers = local_writers
         self._doubt = doubt
-        self._releases = ReleaseChooser(volume, self.pipeline, lambda: bool(self._blocked), self._is_slowing)
+        self._releases = ReleaseChooser(volume, self.pipeline, lambda: bool(self._blocked))
         self._holds = Holds()
         self._token = secrets.randbits(63) + 1
         self._talking = threading.Lock()
@@ -103,8 +103,7 @@ class QueueReleaser:
         """True if the volume is above the watermark, and no file can be released."""
         self._is_stopped = False
         self._paused_at = float("-inf")
-        self._slowed_at = float("-inf")
-        """When a writer was last seen waiting for its turn."""
+
         self._bandwidth: int | None = None
         self._throttled_at = float("-inf")
         """When a program was last waiting for space while the throttle held up a batch."""
@@ -184,9 +183,6 @@ class QueueReleaser:
     def _blocked(self) -> tuple[SpaceRequest, ...]:
         report = self._report
         return report.blocked if report.is_releaser else ()
-
-    def _is_slowing(self) -> bool:
-        return time.monotonic() - self._slowed_at < 2 * INTERVAL
 
     def _watch_throttle(self) -> None:
         volume = self._volume
@@ -311,8 +307,6 @@ class QueueReleaser:
             self._has_queue = report is not None
             self._report = report or self._local_report()
             self.pipeline.has_waiting_recall = any(it.is_recall for it in self._blocked)
-            if self._report.longest_ms and not (self.pipeline.has_waiting_recall or self._holds.held):
-                self._slowed_at = time.monotonic()
 
     def _local_report(self) -> SpaceReport:
         """Return a report on this mount alone, for a node or a leader of version 0.4.0.  Its writers poll."""

@@ -36,17 +36,11 @@ class ReleaseChooser:
     """The choice of the files that go into a pipeline.  Its methods raise the errors of the pipeline's batches.
 
     is_blocked: returns True while a program is waiting for free space
-    is_slowing: returns True while writers have to keep to the rate of the pipeline
     """
 
     def __init__(
-        self,
-        volume: ArchivedVolume,
-        pipeline: ReleasePipeline,
-        is_blocked: Callable[[], bool] = lambda: False,
-        is_slowing: Callable[[], bool] = lambda: False,
+        self, volume: ArchivedVolume, pipeline: ReleasePipeline, is_blocked: Callable[[], bool] = lambda: False
     ) -> None:
-        self._is_slowing = is_slowing
         self._volume = volume
         self._pipeline = pipeline
         self._is_blocked = is_blocked
@@ -111,12 +105,9 @@ class ReleaseChooser:
         # A scan may be recalling all the while.  That must not count against the working set, so measure only once.
         pending = self._pipeline.pending()
         space = volume.data_space()
-        size = self._pipeline.batch_size(space[1])
-        # Writers that are slowed take whatever is freed.  On a small volume the excess alone would leave slots idle.
-        demand = self._pipeline.slots * size if self._is_slowing() else 0
-        wanted = max(decisions.excess(*space, policy.release_to) - pending, demand)
+        wanted = decisions.excess(*space, policy.release_to) - pending
         # While batches are in flight, more is about to be written, so wait until a whole one is needed.
-        if wanted <= 0 or (pending and wanted < size):
+        if wanted <= 0 or (pending and wanted < self._pipeline.batch_size(space[1])):
             return False
         volume.sync()
         volume.refresh()
@@ -144,7 +135,7 @@ class ReleaseChooser:
             for it in self._usable(idle(), seen=seen):
                 taken += online_bytes(it.inode)
                 yield it
-            is_scan_enough = has_scan and not demand and taken >= needed()
+            is_scan_enough = has_scan and taken >= needed()
             if not is_scan_enough:
                 yield from decisions.enough(self._usable(self._closed(rest), seen=seen), wanted - still_read - taken)
 
