@@ -86,8 +86,10 @@ def diagnose(error: Exception, now: float) -> Diagnosis:
     if isinstance(error, _FAILING_SOURCE):
         return Diagnosis(TargetError, errno.EKEYEXPIRED, text, _RENEW)
     if "CERTIFICATE_VERIFY_FAILED" in text:
+        # The server is there, so this is no outage: waiting cannot help, but reading the settings again can.
         remedy = "check the server's name; for a certificate of your own, set ca_bundle as in scoutfs-archive(8)"
-    elif isinstance(error, exceptions.SSLError):
+        return Diagnosis(TargetError, errno.EHOSTUNREACH, text, remedy)
+    if isinstance(error, exceptions.SSLError):
         remedy = "if the server does not use TLS on this port, begin the endpoint with http://"
     elif text.startswith("Invalid endpoint"):
         remedy = "write it as https://SERVER or http://SERVER:PORT"
