@@ -32,7 +32,7 @@ The modules:
 
     message                         UDP messages for elections
     net, payloads                   TCP messages to and from the server
-    faults, file_locks, load, members, notices, recalls, space, uses
+    faults, file_locks, load, members, notices, parcels, recalls, space, uses
                                     payloads of our extensions
     ioctl                           request numbers and arguments of ioctl(2)
 

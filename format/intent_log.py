@@ -1,5 +1,6 @@
 """Records of a node's intent log, and the 4 KiB pages that hold them (spec 07 §13)."""
 
+import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -55,6 +56,9 @@ RecordItem = FixedStruct(
     "key" / Bytes(SORT_SIZE), "flags" / Int8ul, "val_len" / Int16ul, "pad" / Padding(2), "seq" / Int64ul
 )
 """Header of an item in a record (40 bytes), which is followed by its value.  `key` is in sort form."""
+
+_ITEM = struct.Struct(f"<{SORT_SIZE}sBH2xQ")
+"""Equivalent of `RecordItem` that is several times faster."""
 
 RecordExtent = FixedStruct("start" / Int64ul, "length" / Int64ul)
 """A range of 4 KiB data blocks in a record (16 bytes)."""
@@ -198,6 +202,36 @@ def begins_log(area: LogArea, page: bytes) -> bool:
     return _header(area, 0, page) is not None
 
 
+def build_items(items: Leaf) -> bytes:
+    """Encode items as a record has them."""
+    rows = zip(items.keys, items.seqs, items.flags, items.values)
+    return b"".join([_ITEM.pack(key, flags, len(value), seq) + value for key, seq, flags, value in rows])
+
+
+def parse_items(body: bytes, at: int, count: int) -> tuple[Leaf, int]:
+    """Decode `count` items from offset `at` on; return them and the offset after them.  Raises FormatError."""
+    keys, seqs, all_flags, values = list[bytes](), list[int](), list[int](), list[bytes]()
+    for _ in range(count):
+        start = at + _ITEM.size
+        if start > len(body):
+            raise _overflow(body)
+        key, flags, size, seq = _ITEM.unpack_from(body, at)
+        if size > MAX_VALUE_SIZE or (flags and (flags != ItemFlag.DELETION or size)):
+            raise FormatError(f"an item has the flags {flags:#x} and a value of {size} bytes")
+        at = start + size
+        keys.append(key)
+        seqs.append(seq)
+        all_flags.append(flags)
+        values.append(body[start:at])
+    if at > len(body):
+        raise _overflow(body)
+    return Leaf(keys, seqs, all_flags, values), at
+
+
+def _overflow(body: bytes) -> FormatError:
+    return FormatError(f"its contents do not fit into its {len(body)} bytes")
+
+
 def _header(area: LogArea, position: int, page: bytes) -> Any | None:
     """Return the parsed `PageHeader`, or None unless the page is intact and belongs at this position of this log."""
     blkno = area.page_nr(position)
@@ -225,8 +259,7 @@ def _build_record(record: Record) -> bytes:
         "nr_entries": len(record.entries),
     }
     parts = [RecordHeader.build({**counts, "inode_count_delta": record.inodes})]
-    for key, seq, flags, value in zip(items.keys, items.seqs, items.flags, items.values):
-        parts += RecordItem.build({"key": key, "flags": flags, "val_len": len(value), "seq": seq}), value
+    parts.append(build_items(items))
     parts += (RecordExtent.build(extent._asdict()) for extent in (*record.allocated, *record.freed))
     parts += (RecordEntry.build(entry._asdict()) for entry in record.entries)
     parts.append(RecordTrailer.build({"nr_records": record.earlier.records, "nr_locks": len(record.earlier.names)}))
@@ -242,23 +275,14 @@ def _parse_record(body: bytes) -> Record:
         nonlocal at
         at += size
         if at > len(body):
-            raise FormatError(f"its contents do not fit into its {len(body)} bytes")
+            raise _overflow(body)
         return body[at - size : at]
 
     def take_all(declaration: FixedStruct, count: int) -> list[Any]:
         return [declaration.parse(take(declaration.sizeof())) for _ in range(count)]
 
     [header] = take_all(RecordHeader, 1)
-    keys, seqs, flags, values = list[bytes](), list[int](), list[int](), list[bytes]()
-    for _ in range(header.nr_items):
-        [item] = take_all(RecordItem, 1)
-        size_max = 0 if item.flags else MAX_VALUE_SIZE
-        if item.flags not in (0, ItemFlag.DELETION) or item.val_len > size_max:
-            raise FormatError(f"an item has the flags {item.flags:#x} and a value of {item.val_len} bytes")
-        keys.append(item.key)
-        seqs.append(item.seq)
-        flags.append(item.flags)
-        values.append(take(item.val_len))
+    items, at = parse_items(body, at, header.nr_items)
     allocated = [Extent(each.start, each.length) for each in take_all(RecordExtent, header.nr_allocated)]
     freed = [Extent(each.start, each.length) for each in take_all(RecordExtent, header.nr_freed)]
     if not all(extent.length for extent in (*allocated, *freed)):
@@ -269,4 +293,4 @@ def _parse_record(body: bytes) -> Record:
         [trailer] = take_all(RecordTrailer, 1)
         names = tuple(take(LOCK_SIZE).ljust(SORT_SIZE, b"\0") for _ in range(trailer.nr_locks))
         earlier = EarlierLocks(trailer.nr_records, names)
-    return Record(Leaf(keys, seqs, flags, values), allocated, freed, entries, header.inode_count_delta, earlier)
+    return Record(items, allocated, freed, entries, header.inode_count_delta, earlier)

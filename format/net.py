@@ -4,6 +4,7 @@ import errno
 import struct as _struct
 from dataclasses import dataclass
 from enum import IntEnum, IntFlag
+from typing import NamedTuple
 
 from construct import Bytes, Int8ul, Int16ul, Int64ul, Padding, Struct
 
@@ -12,6 +13,8 @@ from scoutfs.format.fixed import FixedStruct
 
 HEADER_SIZE = 32
 MAX_DATA_LEN = 1100
+PARCEL_MAX = 16_384
+"""Maximum bytes of a parcel, which a response to LOCK may have in addition to `MAX_DATA_LEN` (spec 07 §14)."""
 RESPONSE = 0x01
 """The header flag that marks a response.  No other flags are defined."""
 
@@ -63,7 +66,7 @@ class Command(IntEnum):
     REPORT_LOAD = 202
 
 
-_COMMANDS = frozenset(Command)
+_COMMANDS = {int(command): command for command in Command}
 
 
 class NetError(IntEnum):
@@ -90,6 +93,9 @@ class NetError(IntEnum):
         return 0 if self is NetError.NONE else int(getattr(errno, self.name))
 
 
+_ERRORS = tuple(NetError)
+
+
 class GreetingFlag(IntFlag):
     """Flags of a greeting.  The high bits announce protocol extensions."""
 
@@ -98,6 +104,7 @@ class GreetingFlag(IntFlag):
     QUORUM = 2
     LOAD = 1 << 36
     COMMIT_LOGS = 1 << 40
+    PARCELS = 1 << 41
     GRANT_ROOTS = 1 << 42
     SPACE = 1 << 44
     NOTICES = 1 << 46
@@ -143,6 +150,7 @@ EXTENSIONS = (
     | GreetingFlag.SPACE
     | GreetingFlag.LOAD
     | GreetingFlag.GRANT_ROOTS
+    | GreetingFlag.PARCELS
 )
 """The extensions that a client offers in its greeting.  The server replies with the subset it supports (spec 07 §3)."""
 
@@ -190,12 +198,16 @@ NetStatfs = FixedStruct(
 """Payload of a STATFS response; metadata in 64 KiB blocks, data in 4 KiB blocks (spec 03 §5.4)."""
 
 
+def payload_max(command: int, is_response: bool) -> int:
+    """Return the maximum size of a message's payload in bytes."""
+    return MAX_DATA_LEN + PARCEL_MAX if is_response and command == Command.LOCK else MAX_DATA_LEN
+
+
 class NetHeaderError(FormatError):
     """A message header is invalid, so the connection must be closed (spec 03 §1.4)."""
 
 
-@dataclass(frozen=True, slots=True)
-class Header:
+class Header(NamedTuple):
     """A decoded and validated message header.  On the wire, it is followed by `data_len` bytes of payload."""
 
     seq: int
@@ -226,14 +238,14 @@ class Header:
             raise NetHeaderError(f"unknown command {cmd}")
         if flags & ~RESPONSE:
             raise NetHeaderError(f"unknown flags {flags:#x}")
-        if error > NetError.ENOLINK:
+        if error >= len(_ERRORS):
             raise NetHeaderError(f"unknown error {error}")
-        if data_len > MAX_DATA_LEN:
-            raise NetHeaderError(f"payload of {data_len} bytes, at most {MAX_DATA_LEN} are allowed")
         response = bool(flags & RESPONSE)
+        if data_len > (most := payload_max(cmd, response)):
+            raise NetHeaderError(f"payload of {data_len} bytes, at most {most} are allowed")
         if error and not response:
             raise NetHeaderError(f"request with error {error}")
-        return cls(seq, recv_seq, id, data_len, Command(cmd), response, NetError(error))
+        return cls(seq, recv_seq, id, data_len, _COMMANDS[cmd], response, _ERRORS[error])
 
 
 @dataclass(frozen=True, slots=True)

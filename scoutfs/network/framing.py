@@ -3,8 +3,8 @@
 A header is validated as soon as its 32 bytes arrive, so the payload of an invalid header is never buffered.
 """
 
-from dataclasses import dataclass
 from enum import Enum
+from typing import NamedTuple
 
 from scoutfs.format.net import HEADER_SIZE, Command, Header, NetError, NetHeaderError
 
@@ -16,8 +16,7 @@ class Side(Enum):
     SERVER = "server"
 
 
-@dataclass(frozen=True, slots=True)
-class Frame:
+class Frame(NamedTuple):
     """One complete message."""
 
     header: Header
@@ -70,7 +69,7 @@ class FrameDecoder:
 
     def _checked_header(self) -> Header:
         try:
-            header = Header.parse(bytes(self._buffer[:HEADER_SIZE]))
+            header = Header.parse(self._buffer[:HEADER_SIZE])
             self._check_greeting(header)
         except NetHeaderError as error:
             self._error = error

@@ -10,11 +10,10 @@ as soon as `has_unsent` is true.
 """
 
 from collections import Counter, deque
-from dataclasses import dataclass
 from typing import NamedTuple
 
 from scoutfs.format.block import FormatError
-from scoutfs.format.net import EXTENSIONS, MAX_DATA_LEN, Command, Greeting, GreetingFlag, Header, NetError
+from scoutfs.format.net import EXTENSIONS, Command, Greeting, GreetingFlag, Header, NetError, payload_max
 from scoutfs.network.framing import Frame
 
 BATCH = 16
@@ -39,8 +38,7 @@ class SessionError(FormatError):
     """A protocol violation by the peer.  The connection must be closed."""
 
 
-@dataclass(frozen=True, slots=True)
-class PeerRequest:
+class PeerRequest(NamedTuple):
     """A request from the peer, to be answered with `Session.respond`.  `epoch` identifies the server that sent it."""
 
     command: Command
@@ -49,8 +47,7 @@ class PeerRequest:
     epoch: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class Response:
+class Response(NamedTuple):
     """The peer's response to our request `id`.  The payload is empty if the response is an error."""
 
     command: Command
@@ -175,8 +172,8 @@ class Session:
         return len(self._responses)
 
     def _queue(self, queued: _Queued) -> int:
-        if len(queued.payload) > MAX_DATA_LEN:
-            raise FormatError(f"payload has {len(queued.payload)} bytes, the maximum is {MAX_DATA_LEN}")
+        if len(queued.payload) > (most := payload_max(queued.command, queued.response)):
+            raise FormatError(f"payload has {len(queued.payload)} bytes, the maximum is {most}")
         seq = self._next_seq
         self._next_seq += 1
         self._open[seq] = queued

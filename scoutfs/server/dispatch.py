@@ -116,6 +116,7 @@ class RequestDispatcher:
         counters: Counters,
     ) -> None:
         self._volume = volume
+        self._locks = locks
         self._spawn = spawn
         self._wake = wake
         self._log = log
@@ -126,7 +127,7 @@ class RequestDispatcher:
         self._routes = {
             Command.ALLOC_INODES: _Route(task(volume.alloc_inodes), NetCount),
             Command.GET_LOG_TREES: _Route(task(volume.get_log_trees)),
-            Command.COMMIT_LOG_TREES: _Route(task(partial(space.watch_commit, volume.commit_log_trees)), LogTrees),
+            Command.COMMIT_LOG_TREES: _Route(task(partial(space.watch_commit, self._commit)), LogTrees),
             Command.GET_ROOTS: _Route(partial(_send_roots, roots), wrong_size=_send_empty_roots),
             Command.GET_LAST_SEQ: _Route(task(volume.get_last_seq)),
             Command.LOCK: _Route(locks.lock, NetLock, _disconnect),
@@ -188,6 +189,11 @@ class RequestDispatcher:
         else:
             text = f"{command.name} with {size} bytes of payload, expected {expected}"
             route.wrong_size(session, request, text)
+
+    async def _commit(self, rid: int, payload: bytes) -> bytes:
+        response = await self._volume.commit_log_trees(rid, payload)
+        self._locks.committed(rid, LogTrees.parse(payload).get_trans_seq)
+        return response
 
     def _in_task(self, answer: Callable[[int, bytes], Awaitable[bytes]]) -> Handler:
         """Return a handler that runs `answer(rid, payload)` in a task and responds with the payload it returns."""

@@ -570,11 +570,23 @@ class Service:
                 self._locks.leave(rid, self._replays.needed_locks(rid))
                 self._clients_changed()
                 continue
-            if await self._reclaim(rid):
-                self._log(logging.INFO, f"successfully reclaimed resources for fenced rid {rid:016x}")
+            self._locks.leave(rid)
+            if self._volume.stable.has_intent_log and self._locks.locks.has_doubtful_readers:
+                self._spawn(self._reclaim_after_readers, rid)  # this task may have to deal with the fence of a reader
+            else:
+                await self._reclaim_replayed(rid)
             self.clients.fenced(rid)
             self._fences.remove(rid)
             self._clients_changed()
+
+    async def _reclaim_after_readers(self, rid: int) -> None:
+        """Keep a node's free blocks from other files while its parcels may still lead to them (spec 07 §14.5)."""
+        await self._locks.wait_for_doubtful_readers()
+        await self._reclaim_replayed(rid)
+
+    async def _reclaim_replayed(self, rid: int) -> None:
+        if await self._reclaim(rid):
+            self._log(logging.INFO, f"successfully reclaimed resources for fenced rid {rid:016x}")
 
     def _shut_out(self, view: FenceView) -> float:
         """Disconnect a fenced node and refuse its greetings.  Return the seconds for which it may still read."""

@@ -49,9 +49,8 @@ def await_fenced(daemon: FenceDaemon, rids: list[str]) -> None:
 
 def await_reclaimed(server: Mount, rids: list[str]) -> None:
     wait_until(lambda: server.fences == [], "the end of the requests")
-    log = server.log()
-    for rid in rids:
-        assert f"successfully reclaimed resources for fenced rid {rid}" in log
+    lines = [f"successfully reclaimed resources for fenced rid {rid}" for rid in rids]
+    wait_until(lambda: all(line in server.log() for line in lines), "the reclaim")
 
 
 @soak

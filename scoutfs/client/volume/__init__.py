@@ -10,6 +10,7 @@ The modules:
     held_locks                  handles for held and revoked locks
     tenures                     how long the node keeps a lock that others want
     walks                       the locks that a program needs next while it goes through a directory
+    parcels                     changed items that travel with a lock, in place of a commit
     roots                       newer B-tree roots after a grant
     ancestry                    the parents of directories, for a rename
     relay                       requests that the server passes to all other nodes

@@ -225,6 +225,11 @@ class DataAllocator:
         self._data.moved(blkno, count)
         self._moved.append(Extent(blkno, count))
 
+    @property
+    def has_moved(self) -> bool:
+        """True if this transaction has called `move`."""
+        return bool(self._moved)
+
     def is_moved(self, blkno: int, count: int) -> bool:
         """Return True if this transaction has called `move` for any of these blocks."""
         moved = self._moved

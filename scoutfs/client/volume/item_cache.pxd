@@ -19,6 +19,8 @@ cdef class ItemCache:
     cdef readonly object _snapshot
     cdef readonly ChangedItems _items
     cdef readonly list _gaps
+    cdef readonly dict _arrived, _adoptable, _passed_on
+    cdef readonly object _barrier_of_roots
     cdef readonly set new_inodes
     cdef readonly Py_ssize_t deletions
     cdef PointReader _points

@@ -5,6 +5,8 @@ While a node holds a cluster lock, no other node can change the items that it co
 therefore stay valid, and only the node's own changes need to be cached: those of the open transaction, and those of
 earlier transactions until newer roots include them.  All other items are read from the B-trees, through the block
 cache.  This module never waits for the server; `RootsRefresher` fetches the roots and calls `install`.
+
+The items of a parcel (spec 07 §14) are cached too, until the node loses their lock.
 """
 
 from __future__ import annotations
@@ -22,8 +24,8 @@ from scoutfs.files.items import key_of
 from scoutfs.files.long_scans import ScanPaused
 from scoutfs.files.store import ChangeKind, ItemConflict
 from scoutfs.format.btree_columns import Leaf
-from scoutfs.format.keys import FsType, Zone
-from scoutfs.locks.ranges import inode_lock
+from scoutfs.format.keys import FsType, Key, Zone
+from scoutfs.locks.ranges import inode_lock, lock_of
 from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY, after
 from scoutfs.metadata.log_tree_writer import DirtyItems
@@ -49,6 +51,8 @@ _FEW = 16
 """Number of changed items that are merged into the first batch of a range query."""
 _MANY = 1024
 """Maximum number of changed items that are merged into a later batch of one inode."""
+_INODE_BYTES = 256
+"""Number of bytes that an inode item takes up in a B-tree, estimated as in spec 04 §9.1."""
 _NOTHING = Batch((), (), ())
 
 
@@ -99,13 +103,21 @@ class ItemCache:
 
         A truncate or a deletion queries the same range at each step, and would pass all that it has deleted so far.
         """
+        self._barrier_of_roots = -1
+        """Value of `barrier` before the installed roots were fetched."""
+        self._arrived: dict[bytes, Leaf] = {}
+        """Items of the parcels that have arrived since the last `install`, by lock name."""
+        self._adoptable: dict[bytes, Leaf] = {}
+        """Items of the parcels that become this node's own changes with its first change under their lock."""
+        self._passed_on: dict[bytes, tuple[int, bytes]] = {}
+        """(Seq, value) of the uncommitted items whose lock this node has lost, by key.  Only the commit reads them."""
 
     # -- roots -------------------------------------------------------------------------------------------------------
 
     @property
     def committed_count(self) -> int:
         """Number of committed items that the installed roots do not include yet."""
-        return len(self._items) - self.dirty_count
+        return len(self._items) - self._items.dirty_count - self._items.received_count
 
     @property
     def roots(self) -> Roots | None:
@@ -122,8 +134,14 @@ class ItemCache:
             self._snapshot = Snapshot(self.blocks, roots)
             self._points = PointReader(self._snapshot, PASSED_MAX)
         self.known_gen = gen
+        self._barrier_of_roots = barrier
         if barrier == self.barrier:
             self._items.drop_committed()
+        while self._arrived:
+            start, items = self._arrived.popitem()
+            for key, seq, flags, value in zip(items.keys, items.seqs, items.flags, items.values):
+                if key[0] == _FS:
+                    self._items.put_received(start, key, value, seq, bool(flags))
 
     def outdated(self) -> None:
         """Drop the installed roots because they are stale.  Reads raise RootsNeeded until new ones are installed."""
@@ -283,6 +301,10 @@ class ItemCache:
         changes: changes to distinct keys
         write: callback that runs after all checks and before the first change; if it raises, nothing is changed
         """
+        if self._adoptable:
+            for change in changes:
+                if change.lock in self._adoptable:
+                    self._adopt(change.lock)
         persistent = []
         for change in changes:
             persistent.append(self._check(change))
@@ -347,20 +369,65 @@ class ItemCache:
         elif known is not None:
             self._items.drop(change.key)
 
+    # -- parcels -----------------------------------------------------------------------------------------------------
+
+    def received(self, start: bytes, items: Leaf) -> None:
+        """Queue the items that have come with the grant that made a lock readable.  This needs no mutex.
+
+        They take effect with the next `install`, which has to precede any read under that grant.
+        """
+        self._arrived[start] = items
+
+    def adopt_later(self, start: bytes, items: Leaf) -> None:
+        """Make the items that have come with a write grant dirty, once this node changes anything under the lock.
+
+        Its commit is then consistent without the sender's.
+        """
+        self._adoptable[start] = items
+
+    def has_unadopted(self, start: bytes) -> bool:
+        """Return True if nothing has changed under a lock since `adopt_later`."""
+        return start in self._adoptable
+
+    def _adopt(self, start: bytes) -> None:
+        items = self._adoptable.pop(start)
+        seq = max(self._write_seq(start), self.transaction_seq)
+        for key, flags, value in zip(items.keys, items.flags, items.values):
+            lock = start if key[0] == _FS else _lock_of(key)
+            self._items.put(lock, key, value, seq, True, False, bool(flags))
+            self.deletions += bool(flags)
+
+    def dirty_between(self, first: bytes, last: bytes, limit: int) -> Leaf | None:
+        """Return the uncommitted items from `first` to `last`, or None if there are more than `limit`."""
+        columns = self._items.dirty_between(first, last, limit)
+        return None if columns is None else Leaf(*columns)
+
+    def committed_value(self, key: bytes) -> bytes | None:
+        """Return the value that an item has without any uncommitted changes, or None if it does not exist then."""
+        if self._barrier_of_roots != self.barrier:
+            raise RootsNeeded
+        return self._stored.lookup(key)
+
+    def pass_on(self, items: Leaf) -> None:
+        """Set logged inode items aside for the commit, so that `forget` accepts their lock."""
+        for key, seq, value in zip(items.keys, items.seqs, items.values):
+            self._passed_on[key] = seq, value
+            self._items.drop(key)
+
     # -- committing --------------------------------------------------------------------------------------------------
 
     @property
     def dirty_count(self) -> int:
         """Number of uncommitted items."""
-        return self._items.dirty_count
+        return self._items.dirty_count + len(self._passed_on)
 
     @property
     def dirty_bytes(self) -> int:
         """Estimated number of bytes that the uncommitted items will take up in a B-tree."""
-        return self._items.dirty_bytes
+        return self._items.dirty_bytes + _INODE_BYTES * len(self._passed_on)
 
     def ranges_changed(self, lasts: Sequence[bytes]) -> int:
-        """Return how many of the consecutive key ranges that end at `lasts` have uncommitted items."""
+        """Return how many of the consecutive key ranges that end at `lasts` have uncommitted items, at most."""
         count, first = 0, FIRST_KEY
         while (key := self._items.first_dirty(first)) is not None:
             count += 1
@@ -368,7 +435,7 @@ class ItemCache:
             if at >= len(lasts) - 1:
                 break
             first = after(lasts[at])
-        return count
+        return count + len(self._passed_on)
 
     def is_inode_dirty(self, ino: int) -> bool:
         """Return True if an inode has uncommitted changes to its attributes, data, directory entries or links."""
@@ -384,11 +451,15 @@ class ItemCache:
 
     def dirty_locks(self) -> list[bytes]:
         """Return the sorted names of all locks that cover uncommitted items."""
-        return self._items.dirty_locks()
+        return sorted({*self._items.dirty_locks(), *[_lock_of(key) for key in self._passed_on]})
 
     def dirty_items(self, log: int) -> DirtyItems:
         """Return the uncommitted items, prepared for a commit to the log tree with `OwnLog.number` equal to `log`."""
         changed, erased = self._items.dirty_items(log)
+        if self._passed_on:
+            rows = {key: (key, seq, 0, value) for key, (seq, value) in self._passed_on.items()}
+            rows.update({row[0]: row for row in zip(*changed)})
+            return DirtyItems(Leaf(*zip(*sorted(rows.values()))), Leaf(*erased))
         return DirtyItems(Leaf(*changed), Leaf(*erased))
 
     def committed(self, log: int, revived: Container[bytes]) -> None:
@@ -400,6 +471,7 @@ class ItemCache:
         self.barrier += 1
         self.deletions = 0
         self.new_inodes.clear()
+        self._passed_on.clear()
         self._items.mark_committed(log, revived)
 
     def is_inode_unsynced(self, ino: int) -> bool:
@@ -430,6 +502,8 @@ class ItemCache:
         if self._gaps and start[0] == _FS:
             self._mark(start, after(inode_lock(int.from_bytes(start[1:_TYPE_AT], "big")).end.sort_bytes), False)
         self._items.drop_under(start)
+        self._arrived.pop(start, None)
+        self._adoptable.pop(start, None)
 
 
 def _is_one_inode(first: bytes, last: bytes) -> bool:
@@ -443,3 +517,10 @@ def _second_of(key: bytes) -> int:
     for byte in key[10:18]:
         second = second << 8 | byte
     return second
+
+
+def _lock_of(key: bytes) -> bytes:
+    """Return the name of the lock that covers an item."""
+    lock = lock_of(Key.from_sort_bytes(key))
+    assert lock is not None
+    return lock.start.sort_bytes

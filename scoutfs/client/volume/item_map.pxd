@@ -18,6 +18,7 @@ cdef enum Flag:
     UNLOGGED = 32  # changed since the last call of `take_unlogged`
     BEING_LOGGED = 64  # returned by `take_unlogged`, but its record is not on stable storage yet
     UNSYNCED = 96  # either of them
+    RECEIVED = 128  # from another node's parcel, and unchanged since
 
 
 cdef struct Slot:
@@ -52,7 +53,7 @@ cdef class Item:
 
 @cython.final
 cdef class ChangedItems:
-    cdef readonly Py_ssize_t dirty_count, dirty_bytes
+    cdef readonly Py_ssize_t dirty_count, dirty_bytes, received_count
     cdef Chunk* _chunks
     cdef Py_ssize_t _count, _chunk_count, _capacity
 

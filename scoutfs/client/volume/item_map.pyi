@@ -31,14 +31,16 @@ class Item:
     is_complete: bool
 
 class ChangedItems:
-    """Sorted map of changed items: dirty items, and committed items that have not been dropped yet.
+    """Sorted map of changed items: dirty ones, received ones, and committed ones that have not been dropped yet.
 
     dirty_count: number of dirty items
     dirty_bytes: estimated number of bytes that they will take up in a B-tree
+    received_count: number of items from `put_received` that have not changed since
     """
 
     dirty_count: int
     dirty_bytes: int
+    received_count: int
 
     def __len__(self) -> int: ...
     def get(self, key: bytes) -> Item | None: ...
@@ -62,6 +64,9 @@ class ChangedItems:
     ) -> None:
         """Add or replace an item, and mark it dirty."""
 
+    def put_received(self, lock: bytes, key: bytes, value: bytes, seq: int, is_deletion: bool) -> None:
+        """Add an uncommitted item of another node.  It is not dirty, and `drop_committed` keeps it."""
+
     def drop(self, key: bytes) -> None:
         """Remove an item from the map without leaving a deletion item.  Raises KeyError if it does not exist."""
 
@@ -73,6 +78,9 @@ class ChangedItems:
         """Return the key of the first dirty item at or after `key`, or None."""
 
     def dirty_locks(self) -> list[bytes]: ...
+    def dirty_between(self, first: bytes, last: bytes, limit: int) -> Columns | None:
+        """Return the sorted dirty items from `first` to `last` inclusive, or None if there are more than `limit`."""
+
     def dirty_items(self, log: int) -> tuple[Columns, Columns]:
         """Return the sorted dirty items in two groups, for a commit to the log tree with the number `log`.
 

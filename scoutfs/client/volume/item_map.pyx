@@ -96,10 +96,23 @@ cdef class ChangedItems:
             self._chunks[at.chunk].dirty_count += 1
             self.dirty_count += 1
             self.dirty_bytes += OVERHEAD + size
+        self.received_count -= slot.flags & RECEIVED != 0
         Py_INCREF(value)
         Py_XDECREF(slot.value)
         slot.value, slot.seq = <PyObject*>value, seq
         slot.flags = slot.flags & IS_COMPLETE | kind | PERSISTENT * persistent | DIRTY | UNLOGGED
+
+    def put_received(self, bytes lock, bytes key, bytes value, uint64_t seq, bint is_deletion):
+        cdef Key parsed
+        cdef Position at
+        self.put(lock, key, value, seq, True, False, is_deletion)
+        parse_key(key, &parsed)
+        cdef Slot* slot = self.seek(&parsed, &at)
+        slot.flags = slot.flags & ~(DIRTY | UNSYNCED) | RECEIVED
+        self._chunks[at.chunk].dirty_count -= 1
+        self.dirty_count -= 1
+        self.dirty_bytes -= OVERHEAD + len(value)
+        self.received_count += 1
 
     cpdef drop(self, bytes key):
         cdef Key parsed
@@ -138,6 +151,24 @@ cdef class ChangedItems:
                 lock = <bytes>slot.lock
                 locks.append(lock)
         return locks
+
+    def dirty_between(self, bytes first, bytes last, Py_ssize_t limit):
+        cdef Key low, high
+        cdef Position at
+        cdef Slot* slot
+        cdef list keys = [], seqs = [], flags = [], values = []
+        parse_key(first, &low)
+        parse_key(last, &high)
+        self.seek(&low, &at)
+        at.index -= 1
+        while (slot := _next_dirty(self, &at)) is not NULL and compare(&slot.key, &high) <= 0:
+            if len(keys) == limit:
+                return None
+            keys.append(sort_form(&slot.key))
+            seqs.append(slot.seq)
+            flags.append(1 if slot.flags & IS_DELETION else 0)
+            values.append(<bytes>slot.value)
+        return keys, seqs, flags, values
 
     def dirty_items(self, uint64_t log):
         cdef Position at = Position(0, -1)
@@ -215,13 +246,13 @@ cdef class ChangedItems:
         cdef Chunk* chunk
         cdef Slot* slot
         cdef int index, count
-        if self._count == self.dirty_count:
+        if self._count == self.dirty_count + self.received_count:
             return
         for at in range(self._chunk_count):
             chunk, count = &self._chunks[at], 0
             for index in range(chunk.count):
                 slot = &chunk.slots[index]
-                if slot.flags & DIRTY:
+                if slot.flags & (DIRTY | RECEIVED):
                     if slot.flags & PERSISTENT:
                         slot.flags &= ~IS_COMPLETE
                     chunk.slots[count] = slot[0]
@@ -234,7 +265,7 @@ cdef class ChangedItems:
                 kept += 1
             else:
                 PyMem_Free(chunk.slots)
-        self._chunk_count, self._count = kept, self.dirty_count
+        self._chunk_count, self._count = kept, self.dirty_count + self.received_count
 
     def drop_under(self, bytes lock):
         cdef Key first
@@ -337,6 +368,7 @@ cdef class ChangedItems:
                 chunk.dirty_count -= 1
                 self.dirty_count -= 1
                 self.dirty_bytes -= OVERHEAD + PyBytes_GET_SIZE(<bytes>chunk.slots[index].value)
+            self.received_count -= chunk.slots[index].flags & RECEIVED != 0
             _release(&chunk.slots[index])
         memmove(&chunk.slots[start], &chunk.slots[stop], (chunk.count - stop) * sizeof(Slot))
         chunk.count -= stop - start

@@ -236,6 +236,10 @@ class LockClient:
         holder = Holder()
         return self.take(holder, request) + self.release(holder)
 
+    def give_back(self, start: bytes) -> list[Action]:
+        """Return a lock to the server, unless it is in use or too many are being returned."""
+        return self._return_lock(start) if start in self._idle and len(self._releasing) < RELEASES_MAX else []
+
     def expect_no_write(self, start: bytes) -> None:
         """Note that the last upgrade of a lock was an exception, so that its next reader requests only READ."""
         self._written_next.pop(start, None)
@@ -380,8 +384,13 @@ class LockClient:
         lock.invalidations.append(_Invalidation(request, message))
         return self._next_invalidation(lock)
 
+    def invalidation(self, start: bytes) -> PeerRequest:
+        """Return the server's request that has caused the downgrade in progress."""
+        lock = self._locks[start]
+        return lock.invalidations[0].request
+
     def downgraded(self, start: bytes) -> list[Action]:
-        """Complete a downgrade once the caller has carried out the `Downgrade` action."""
+        """Complete a downgrade once the caller has carried out the `Downgrade` action.  The first action answers it."""
         lock = self._locks[start]
         lock.invalidating_mode = LockMode.NULL
         request, message = lock.invalidations.pop(0)

@@ -19,8 +19,9 @@ from scoutfs.files.items import key_fields
 from scoutfs.files.store import RENAME_LOCK, LockRequest, inode_request
 from scoutfs.format.keys import Key, Zone
 from scoutfs.format.net import Command
+from scoutfs.format.parcels import ALLOWS_PARCEL
 from scoutfs.format.payloads import LockMode
-from scoutfs.locks.messages import LockMessage, may_read, may_write
+from scoutfs.locks.messages import LOCK_SIZE, LockMessage, may_read, may_write
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.log import Log
 from scoutfs.network.session import PeerRequest
@@ -34,15 +35,20 @@ CONTENTION_PERIOD, CONTENTION_LEAST = 60.0, 10
 REVOCATIONS_MAX, REPORTED_MAX = 8192, 10
 """Maximum numbers of revocations that are remembered, and of contended locks that are reported."""
 
+PrepareDowngrade = Callable[[Downgrade, Callable[[], bool]], Awaitable[bytes]]
+"""Function that invalidates caches before a downgrade, and commits or returns a parcel.
+
+Its second argument returns True while a parcel is allowed.  It raises ScoutfsError if the node is abandoned.
+"""
+
 
 class Locking:
     """Shell around `LockClient` that performs its actions and makes tasks wait for their locks.
 
     client: connection to the server
-    prepare_downgrade: commits and invalidates caches before a downgrade; raises ScoutfsError if the node is abandoned
     """
 
-    def __init__(self, client: Client, prepare_downgrade: Callable[[Downgrade], Awaitable[None]], log: Log) -> None:
+    def __init__(self, client: Client, prepare_downgrade: PrepareDowngrade, log: Log) -> None:
         self.locks = LockClient()
         self.kernel: KernelSide = NoKernel()
         self.background: trio.Nursery | None = None
@@ -117,6 +123,10 @@ class Locking:
         for group in groups:
             self._act(self.locks.ask_ahead(inode_request(group, mode)))
 
+    def give_back(self, start: bytes) -> None:
+        """Return a lock to the server, unless it is in use."""
+        self._act(self.locks.give_back(start))
+
     def check_alive(self) -> None:
         """Raise NodeEnded if the node was fenced or forcibly unmounted."""
         if self._client.abandoned:
@@ -185,7 +195,8 @@ class Locking:
 
     # -- actions ---------------------------------------------------------------------------------------------------
 
-    def _act(self, actions: Sequence[lock_client.Action]) -> None:
+    def _act(self, actions: Sequence[lock_client.Action], parcel: bytes = b"") -> None:
+        """Perform actions.  `parcel` goes with the first answer."""
         for action in actions:
             if isinstance(action, lock_client.Ask):
                 now = trio.current_time()
@@ -195,12 +206,13 @@ class Locking:
                 self._client.send(Command.LOCK, action.lock.build())
             elif isinstance(action, lock_client.Answer):
                 self._count("lock_invalidate_response")
-                self._client.answer(action.request, action.lock.build())
+                self._client.answer(action.request, action.lock.build() + parcel)
+                parcel = b""
             elif isinstance(action, Downgrade):
                 assert self.background is not None
                 # The nursery is closed if the node has shut down without a farewell.  No downgrade is needed then.
                 with suppress(RuntimeError):
-                    self.background.start_soon(self._downgrade, action)
+                    self.background.start_soon(self._downgrade, action, self._server_changes)
             elif action.holder in self._waits:
                 self._waits[action.holder].set()
 
@@ -227,10 +239,11 @@ class Locking:
             previous_uses = uses
             await trio.sleep(min(self._tenures.pause(start), left))
 
-    async def _downgrade(self, downgrade: Downgrade) -> None:
+    async def _downgrade(self, downgrade: Downgrade, server: int) -> None:
         begin = trio.current_time()
+        allows_parcel = self.locks.invalidation(downgrade.start).payload[LOCK_SIZE:] == ALLOWS_PARCEL
         try:
-            await self._prepare_downgrade(downgrade)
+            parcel = await self._prepare_downgrade(downgrade, lambda: allows_parcel and server == self._server_changes)
         except ScoutfsError as error:
             # Do not respond.  The node will be fenced, and the server will then release the lock itself.
             if not self._client.abandoned:
@@ -238,4 +251,4 @@ class Locking:
             return
         if may_write(downgrade.old_mode):
             self._tenures.released(trio.current_time() - begin)
-        self._act(self.locks.downgraded(downgrade.start))
+        self._act(self.locks.downgraded(downgrade.start), parcel)

@@ -70,8 +70,10 @@ class OpenVersions:
         grant = self._grant(inode.ino)
         if opened is None or opened.grant != grant:
             # The version is from an earlier grant, and the kernel module may have reported it to an archiver since.
-            # And only a clean inode proves that the version is also open on disk.
-            if not self._may_adopt() or self._cache.is_inode_dirty(inode.ino):
+            # And only a clean inode proves that the version is also open on disk, or an overwrite in this transaction,
+            # after which the lock has moved without a commit.
+            was_used = opened is not None and opened.grant >= 0 and opened.used_in == seq
+            if not self._may_adopt() or (self._cache.is_inode_dirty(inode.ino) and not was_used):
                 return False
             opened = _Opened(grant, 0)
             self._opened[inode.ino] = opened

@@ -1,7 +1,8 @@
 """Client side of a read-write volume, which runs operations on items under cluster locks (spec 05 §4, 04 §8, §9).
 
 Everything runs in one trio event loop, except for blocking functions, which run in threads one at a time.  Before it
-releases a lock, the node invalidates the kernel's caches, commits its changes and drops its cached items.
+releases a lock, the node invalidates the kernel's caches, commits its changes or sends them with the lock, and
+drops its cached items.
 """
 
 import errno
@@ -32,6 +33,7 @@ from scoutfs.client.volume.log_commits import LogCommits
 from scoutfs.client.volume.mutex import FetchNeeded, MetadataMutex
 from scoutfs.client.volume.notices import Notices
 from scoutfs.client.volume.open_versions import OpenVersions
+from scoutfs.client.volume.parcels import Parcels
 from scoutfs.client.volume.quotas import NodeQuotas, RecountNeeded, TotalsNeeded
 from scoutfs.client.volume.recounts import Recounts
 from scoutfs.client.volume.retry import call, settled
@@ -61,16 +63,18 @@ from scoutfs.files.store import (
     LocksNeeded,
     OperationContext,
     VersionNotOpen,
+    inode_request,
 )
 from scoutfs.files.versions import is_open
 from scoutfs.format.block import LARGE_BLOCK_SIZE
 from scoutfs.format.keys import KEY_SIZE, Key, Zone
 from scoutfs.format.net import Command, GreetingFlag
-from scoutfs.format.payloads import NetCount, NetInodeAlloc, OpenInoMapArgs, parse_payload
+from scoutfs.format.payloads import LockMode, NetCount, NetInodeAlloc, OpenInoMapArgs, parse_payload
 from scoutfs.format.uses import FileUse
 from scoutfs.host.event_loop import next_turn
 from scoutfs.host.workers import run_in_thread
 from scoutfs.locks.messages import LOCK_SIZE, LockMessage, build_recovered, may_read
+from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.log import DamageLog, Log, RepeatFilter
 from scoutfs.metadata.blocks import BlockReader, StaleBlockError
 from scoutfs.metadata.fetches import FETCHES_MAX, BlockFetcher
@@ -193,6 +197,9 @@ class VolumeClient:
             volume, self.transactions, self._cache, self._versions, self._mutex, self._writeback, log
         )
         self._sync_reports = SyncReports(client)
+        self.parcels = Parcels(
+            self, self._cache, self._mutex, self.transactions, self._log_changes, self._locking.give_back, self.fmt_vers
+        )
         self.log_commits = LogCommits(client, self.transactions, has_intent_log=volume.has_intent_log)
         self.quotas = NodeQuotas(time.monotonic)
         self.recounts = Recounts(
@@ -454,7 +461,7 @@ class VolumeClient:
         """Commit all changes made so far, if there are any.
 
         If `ino` is given, commit only if that inode has uncommitted changes.  Other nodes' changes need no attention,
-        because they were committed before this node was granted the inode's lock.
+        because they were durable before this node was granted the inode's lock.
         """
         self._locking.check_alive()
         if ino is None or self._cache.is_inode_dirty(ino):
@@ -463,12 +470,15 @@ class VolumeClient:
     async def fsync(self, ino: int) -> None:
         """Make an inode's changes durable, and all earlier ones, like fsync(2).  A record may replace the commit."""
         self._locking.check_alive()
-        if not self._cache.is_inode_unsynced(ino):
-            return
-        if await self.intent_log.sync():
-            self._sync_reports.note()
-        else:
+        if self._cache.is_inode_unsynced(ino) and not await self._log_changes():
             await self.sync(ino)
+
+    async def _log_changes(self) -> bool:
+        """Make all changes durable with a record of the intent log; return False if that takes a commit."""
+        is_logged = await self.intent_log.sync()
+        if is_logged:
+            self._sync_reports.note()
+        return is_logged
 
     async def sync_data(self, ino: int) -> None:
         """Make a file's data durable, like fdatasync(2).  No commit is needed if it was only overwritten in place."""
@@ -484,6 +494,9 @@ class VolumeClient:
 
         `inode` must just have been read.  Raises NotFound.
         """
+        if inode_request(inode.ino // LOCK_GROUP).start in self.parcels.read_only:
+            # The version may be only in another node's intent log.  That node commits it to give up the lock.
+            inode = await self.run(lambda batch: batch.open(inode.ino))
         if is_open(inode):
             inode = await self.run(self.upkeep.run, self._versions.close, inode.ino)
         await self.sync(inode.ino)
@@ -669,25 +682,30 @@ class VolumeClient:
 
     # -- helpers ---------------------------------------------------------------------------------------------------
 
-    async def _prepare_downgrade(self, downgrade: Downgrade) -> None:
+    async def _prepare_downgrade(self, downgrade: Downgrade, allows_parcel: Callable[[], bool]) -> bytes:
         """Invalidate the kernel's caches, commit, and drop cached items before a lock is downgraded.
 
-        Raises ScoutfsError if the node is abandoned.
+        Returns the parcel that replaces the commit, or b"".  Raises ScoutfsError if the node is abandoned.
         """
         start = downgrade.start
         if start[0] == Zone.FS:
             await self._locking.kernel.give_up(RevokedLock(self, downgrade))
+            may_pack = self._cache.is_dirty(start) and allows_parcel()
+            if may_pack and (parcel := await self.parcels.pack(downgrade, allows_parcel)):
+                return parcel
+        elif start == RENAME_LOCK.start and self.volume.has_intent_log:
+            await self.transactions.sync()  # the next holder's check for a loop must not rest on a parcel
         while self._cache.is_dirty(start):
             self.client.counters.add("lock_invalidate_sync")
             await self.transactions.commit()
+        answer = self.parcels.without_changes(start) if allows_parcel() else b""
         if not may_read(downgrade.new_mode):
             if start == QUOTA_LOCK.start:
                 self.quotas.forget()
             async with self._mutex.lock():
-                self._cache.forget(start)
-                if start[0] == Zone.FS:
-                    self.dirty_data.forget_recent()
+                self.parcels.forget(start)
             self.client.counters.add("item_invalidate")
+        return answer
 
     async def forget_committed(self) -> None:
         """Fetch newer roots if many committed items are cached, so that the cache can drop them.
@@ -713,13 +731,17 @@ class VolumeClient:
     def asked(self, request: PeerRequest) -> bytes | None:
         """Handle a request from the server; return the response, or None if it is sent later.  Raises FormatError."""
         if request.command is Command.LOCK:
-            self._locking.invalidate(request, LockMessage.parse(request.payload))
+            self._locking.invalidate(request, LockMessage.parse(request.payload[:LOCK_SIZE]))
             return None
         if request.command is Command.LOCK_RECOVER:
             if len(request.payload) != KEY_SIZE:
                 raise SessionError(f"LOCK_RECOVER with {len(request.payload)} bytes of payload")
             self.client.counters.add("lock_recover_request")
-            return build_recovered(self.locks.held_from(Key.parse(request.payload).sort_bytes))
+            if not self.parcels.owes_commit:
+                return self._held_locks(request)
+            assert self._locking.background is not None
+            self._locking.background.start_soon(self._commit_and_report_locks, request)
+            return None
         if request.command is Command.OPEN_INO_MAP:
             args = parse_payload(OpenInoMapArgs, request.payload, "OPEN_INO_MAP")
             assert self._locking.background is not None
@@ -740,6 +762,18 @@ class VolumeClient:
             self.transactions.want_commit()
             return b""
         raise SessionError(f"{request.command.name} is not a request for clients")
+
+    def _held_locks(self, request: PeerRequest) -> bytes:
+        """Return the response to LOCK_RECOVER.  It marks the locks under which this node reads from a parcel."""
+        marked = self.parcels.read_only if self.client.shares(GreetingFlag.PARCELS) else ()
+        held = self.locks.held_from(Key.parse(request.payload).sort_bytes)
+        return build_recovered([lock._replace(old_mode=LockMode.NULL) if lock.key in marked else lock for lock in held])
+
+    async def _commit_and_report_locks(self, request: PeerRequest) -> None:
+        """Answer LOCK_RECOVER after a commit, because the new server does not have this node's parcels."""
+        with suppress(ScoutfsError):  # the node is abandoned
+            await self.transactions.commit()
+            self.client.answer(request, self._held_locks(request))
 
     async def _answer_open_inodes(self, request: PeerRequest, group: int, req_id: int) -> None:
         """Answer an open map request with the inodes of `group` that this node uses.
@@ -762,9 +796,11 @@ class VolumeClient:
         """Process the server's response to a lock request.  Raises FormatError if it is invalid."""
         if response.error:
             raise SessionError(f"LOCK was answered with {response.error.name}")
-        lock, roots = LockMessage.parse(response.payload[:LOCK_SIZE]), response.payload[LOCK_SIZE:]
+        payload, roots_end = response.payload, LOCK_SIZE + ROOTS_SIZE
+        lock, roots = LockMessage.parse(payload[:LOCK_SIZE]), payload[LOCK_SIZE:roots_end]
         if roots and len(roots) != ROOTS_SIZE:
-            raise SessionError(f"a grant with {len(response.payload)} bytes of payload")
+            raise SessionError(f"a grant with {len(payload)} bytes of payload")
+        self.parcels.granted(lock, payload[roots_end:])
         self._locking.granted(lock)
         if roots:
             self._roots.given(roots)

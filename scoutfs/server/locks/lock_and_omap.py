@@ -14,7 +14,8 @@ from scoutfs.file_locks.stream import Stream
 from scoutfs.format.file_locks import MESSAGES_MAX, FileLockMessage, build_messages, parse_messages
 from scoutfs.format.keys import Key
 from scoutfs.format.net import Command, GreetingFlag
-from scoutfs.locks.messages import LockMessage, may_read, parse_recovered
+from scoutfs.format.parcels import ALLOWS_PARCEL
+from scoutfs.locks.messages import LOCK_SIZE, LockMessage, may_read, parse_recovered
 from scoutfs.metadata.shared_trees.volume import SequenceNumbers
 from scoutfs.network.session import PeerRequest, Response, ServerSession, SessionError
 from scoutfs.server.locks import lock_server
@@ -52,6 +53,7 @@ class LockAndOmapService:
         self._answered_in_responses: set[int] = set()  # the nodes with the extension LOCK_ANSWERS
         self._given_roots: set[int] = set()  # the nodes with the extension GRANT_ROOTS
         self._roots = roots
+        self._readers_gone = trio.Event()
         self._recovering = recovering
         self._lost: set[int] = set()  # those of `recovering` that will send no greeting
         self._maps = {command: OpenInoMaps(command) for command in omap.NEEDED_FLAGS}
@@ -81,7 +83,9 @@ class LockAndOmapService:
             self._given_roots.add(rid)
         self.file_locks.greeted(rid, address)
         self._send_file_locks()
-        self._send_locks(self.locks.greeted(rid))
+        self._send_locks(
+            self.locks.greeted(rid, takes_parcels=GreetingFlag.PARCELS | GreetingFlag.GRANT_ROOTS in shared)
+        )
         for command, maps in self._maps.items():
             if omap.NEEDED_FLAGS[command] in shared:
                 self._send_maps(command, maps.greeted(rid))
@@ -143,7 +147,9 @@ class LockAndOmapService:
         if response.error:
             raise SessionError(f"{response.command.name} was answered with {response.error.name}")
         if response.command is Command.LOCK:
-            self._released(rid, response.id, LockMessage.parse(response.payload))
+            self._released(
+                rid, response.id, LockMessage.parse(response.payload[:LOCK_SIZE]), response.payload[LOCK_SIZE:]
+            )
         elif response.command is Command.FILE_LOCKS:
             if rid in self._streams:
                 self._streams[rid].acknowledged(response.id)
@@ -155,6 +161,17 @@ class LockAndOmapService:
     def ask_to_commit(self, rid: int) -> None:
         """Ask a node to commit its transaction; ignored if the node has no session."""
         self._ask(rid, Command.SYNC_LOG_TREES, b"")
+
+    def committed(self, rid: int, seq: int) -> None:
+        """Record that a node's transaction `seq` is committed, so that its parcels are no longer needed."""
+        self._send_locks(self.locks.committed(rid, seq))
+
+    async def wait_for_doubtful_readers(self) -> None:
+        """Wait until no node can be reading data blocks through the parcel of a node that has left."""
+        while self.locks.has_doubtful_readers:
+            if self._readers_gone.is_set():
+                self._readers_gone = trio.Event()
+            await self._readers_gone.wait()
 
     def leave(self, rid: int, kept: Collection[bytes] | None = ()) -> None:
         """Drop the locks and requests of a node that can no longer send messages; see `LockServer.leave`."""
@@ -177,7 +194,8 @@ class LockAndOmapService:
         """Return (rid, awaited response) for each response from a node that other nodes are waiting for."""
         wanted = [(rid, id) for (rid, id), lock in self._revocations.items() if self.locks.is_wanted(lock.key, rid)]
         maps = [(rid, (command, id)) for command, each in self._maps.items() for rid, id in each.waits()]
-        return [*wanted, *maps, *self.file_locks.waits()]
+        commits = [(rid, ("commit", seq)) for rid, seq in self.locks.parcels.asked.items()]
+        return [*wanted, *commits, *maps, *self.file_locks.waits()]
 
     def newly_late(self, now: float) -> set[int]:
         """Return the nodes that have held a revoked lock for `REVOKE_WARNING` seconds and were not reported before.
@@ -189,7 +207,7 @@ class LockAndOmapService:
         self._late = {rid for (rid, _), since in self._revoked_since.items() if now - since >= REVOKE_WARNING}
         return self._late - before
 
-    def _released(self, rid: int, id: int, lock: LockMessage) -> None:
+    def _released(self, rid: int, id: int, lock: LockMessage, parcel: bytes) -> None:
         """Handle a node's response to a lock invalidation.
 
         The kernel module may answer a request from the previous server whose id this server has reused (spec 05 §2.10
@@ -199,10 +217,10 @@ class LockAndOmapService:
         if revoked is not None and (revoked.key, revoked.new_mode) != (lock.key, lock.new_mode):
             self._revoke(rid, revoked)
         else:
-            self._send_locks(self.locks.invalidated(rid, lock))
+            self._send_locks(self.locks.invalidated(rid, lock, parcel))
 
-    def _revoke(self, rid: int, lock: LockMessage) -> None:
-        id = self._ask(rid, Command.LOCK, lock.build())
+    def _revoke(self, rid: int, lock: LockMessage, *, allows_parcel: bool = False) -> None:
+        id = self._ask(rid, Command.LOCK, lock.build() + (ALLOWS_PARCEL if allows_parcel else b""))
         if id is not None:
             self._revocations[rid, id] = lock
 
@@ -210,11 +228,16 @@ class LockAndOmapService:
         for send in sends:
             if isinstance(send, lock_server.Grant):
                 has_roots = send.rid in self._given_roots and may_read(send.lock.new_mode)
-                self._answer(send.rid, Command.LOCK, send.id, send.lock.build() + (self._roots() if has_roots else b""))
+                extras = self._roots() + send.parcel if has_roots else b""
+                self._answer(send.rid, Command.LOCK, send.id, send.lock.build() + extras)
             elif isinstance(send, lock_server.Invalidate):
-                self._revoke(send.rid, send.lock)
+                self._revoke(send.rid, send.lock, allows_parcel=send.allows_parcel)
+            elif isinstance(send, lock_server.AskToCommit):
+                self.ask_to_commit(send.rid)
             else:
                 self._ask(send.rid, Command.LOCK_RECOVER, Key.from_sort_bytes(send.key).build())
+        if not self.locks.has_doubtful_readers:
+            self._readers_gone.set()
 
     def _send_file_locks(self) -> None:
         batches: dict[int, list[FileLockMessage]] = {}

@@ -14,6 +14,7 @@ from scoutfs.format.keys import Key
 from scoutfs.format.payloads import LockMode
 from scoutfs.locks.messages import NO_KEY, LockMessage, may_write
 from scoutfs.network.session import SessionError
+from scoutfs.server.locks.parcel_store import ParcelStore
 
 _KEY_AFTER_ALL = Key.ONES.sort_bytes
 
@@ -24,6 +25,7 @@ class Grant(NamedTuple):
     rid: int
     id: int
     lock: LockMessage
+    parcel: bytes = b""
 
 
 class Invalidate(NamedTuple):
@@ -31,6 +33,13 @@ class Invalidate(NamedTuple):
 
     rid: int
     lock: LockMessage
+    allows_parcel: bool = False
+
+
+class AskToCommit(NamedTuple):
+    """A message that asks a client to commit its transaction."""
+
+    rid: int
 
 
 class Recover(NamedTuple):
@@ -40,7 +49,7 @@ class Recover(NamedTuple):
     key: bytes
 
 
-Send = Grant | Invalidate | Recover
+Send = Grant | Invalidate | AskToCommit | Recover
 """A message for a client.  The caller sends messages in the order returned, and drops them if the client is gone."""
 
 
@@ -110,6 +119,14 @@ class LockServer:
         self._raise_seq = raise_seq
         self._recovering = dict.fromkeys(recovering, NO_KEY)  # by rid, the key at which its next report starts
         self._locks: dict[bytes, _Lock] = {}
+        self.parcels = ParcelStore()
+        self._doubtful: set[tuple[bytes, int]] = set()
+        """(Lock name, rid) for each reader that may have items from a lost intent log.  Its lock is revoked."""
+
+    @property
+    def has_doubtful_readers(self) -> bool:
+        """True while a node may be reading data blocks that only the parcel of a fenced node refers to."""
+        return bool(self._recovering or self._doubtful)
 
     @property
     def recovering(self) -> frozenset[int]:
@@ -127,7 +144,9 @@ class LockServer:
                 yield LockEntry(key, revoked.held.mode, "invalidated", rid, revoked.held.id)
 
     def is_wanted(self, key: bytes, holder: int) -> bool:
-        """Return True if a client other than `holder` is waiting for the lock."""
+        """Return True if a client other than `holder` is waiting for the lock, or for its release."""
+        if (key, holder) in self._doubtful:
+            return True
         lock = self._locks.get(key)
         return lock is not None and any(request.rid != holder for request in lock.requested)
 
@@ -139,21 +158,30 @@ class LockServer:
         lock.requested.append(_Requested(rid, id, message.new_mode))
         return self._process(message.key, lock)
 
-    def invalidated(self, rid: int, message: LockMessage) -> list[Send]:
+    def invalidated(self, rid: int, message: LockMessage, parcel: bytes = b"") -> list[Send]:
         """Handle a client's response to an invalidation.  The response echoes the request."""
         lock = self._locks.get(message.key)
         revoked = lock.invalidated.get(rid) if lock is not None else None
         if lock is None or revoked is None or revoked.new_mode != message.new_mode:
             raise SessionError(f"node {rid:016x} was not asked to release lock {_name(message.key)}")
+        self.parcels.released(message.key, rid, revoked.new_mode, parcel)
         del lock.invalidated[rid]
+        self._doubtful.discard((message.key, rid))
         if revoked.new_mode != LockMode.NULL:
             lock.granted[rid] = _Held(revoked.new_mode, revoked.held.id)
         return self._process(message.key, lock)
 
-    def greeted(self, rid: int) -> list[Send]:
+    def committed(self, rid: int, seq: int) -> list[Send]:
+        """Grant the locks that have waited for the commit of a client's transaction `seq`."""
+        keys = self.parcels.committed(rid, seq)
+        return [send for key in keys if key in self._locks for send in self._process(key, self._locks[key])]
+
+    def greeted(self, rid: int, *, takes_parcels: bool = False) -> list[Send]:
         """Start lock recovery for a client after its first greeting, discarding any locks it reported earlier."""
+        self.parcels.greeted(rid, takes_parcels=takes_parcels)
         if rid not in self._recovering:
             return []
+        self._doubtful = {each for each in self._doubtful if each[1] != rid}
         for lock in self._locks.values():
             lock.granted.pop(rid, None)
         self._recovering[rid] = NO_KEY
@@ -173,6 +201,8 @@ class LockServer:
             self._recovering[rid] = _after(message.key)
             lock = self._locks.setdefault(message.key, _Lock())
             lock.granted[rid] = _Held(message.new_mode, 0)
+            if (message.old_mode, message.new_mode) == (LockMode.NULL, LockMode.READ):
+                self._doubtful.add((message.key, rid))  # it has a parcel, whose sender this server does not know
             self._raise_seq(message.write_seq)
         return [Recover(rid, self._recovering[rid])]
 
@@ -187,14 +217,18 @@ class LockServer:
             for key in kept or ():
                 self._locks.setdefault(key, _Lock()).granted[rid] = _Held(LockMode.WRITE, 0)
         sends: list[Send] = []
+        sent = self.parcels.leave(rid, kept)
+        self._doubtful = {each for each in self._doubtful if each[1] != rid}
         for key, lock in sorted(self._locks.items()):
+            if sent.get(key):
+                self._doubtful.update((key, other) for other in (*lock.granted, *lock.invalidated) if other != rid)
             before = len(lock.granted), len(lock.requested), len(lock.invalidated)
             held = lock.invalidated[rid].held if rid in lock.invalidated else lock.granted.get(rid)
             if held is not None and not (may_write(held.mode) if kept is None else key in kept):
                 lock.granted.pop(rid, None)
                 lock.invalidated.pop(rid, None)
             lock.requested = [request for request in lock.requested if request.rid != rid]
-            if before != (len(lock.granted), len(lock.requested), len(lock.invalidated)):
+            if key in sent or before != (len(lock.granted), len(lock.requested), len(lock.invalidated)):
                 sends += self._process(key, lock)
         if rid in self._recovering and kept is not None:
             sends += self._recovery_ended(rid)
@@ -209,6 +243,8 @@ class LockServer:
     def _process(self, key: bytes, lock: _Lock) -> list[Send]:
         """Grant requests at the head of the queue, and revoke locks that conflict with the next one (spec 05 S3)."""
         sends: list[Send] = []
+        if self._doubtful and not self._recovering:
+            sends += [_revoke(key, lock, rid) for rid in list(lock.granted) if (key, rid) in self._doubtful]
         while lock.requested and not lock.invalidated and not self._recovering:
             request = lock.requested[0]
             for rid, held in list(lock.granted.items()):
@@ -216,21 +252,32 @@ class LockServer:
                     new_mode = LockMode.NULL
                     if held.mode == LockMode.WRITE and request.mode == LockMode.READ:
                         new_mode = LockMode.READ
-                    del lock.granted[rid]
-                    lock.invalidated[rid] = _Revoked(held, new_mode)
-                    sends.append(Invalidate(rid, LockMessage(key, held.mode, new_mode)))
+                    allows_parcel = rid != request.rid and self.parcels.allows_parcels
+                    sends.append(_revoke(key, lock, rid, new_mode, allows_parcel=allows_parcel))
             if lock.invalidated:
+                break
+            parcel = self.parcels.take(key, request.rid, request.mode)
+            if parcel is None:
+                sends += map(AskToCommit, self.parcels.ask(key))
                 break
             del lock.requested[0]
             old = lock.granted.pop(request.rid, None)
             write_seq = self._next_seq() if may_write(request.mode) else 0
             old_mode = LockMode.NULL if old is None else old.mode
-            sends.append(Grant(request.rid, request.id, LockMessage(key, old_mode, request.mode, write_seq)))
+            sends.append(Grant(request.rid, request.id, LockMessage(key, old_mode, request.mode, write_seq), parcel))
             if request.mode != LockMode.NULL:
                 lock.granted[request.rid] = _Held(request.mode, request.id)
         if lock.is_unused:
             self._locks.pop(key, None)
         return sends
+
+
+def _revoke(
+    key: bytes, lock: _Lock, rid: int, new_mode: LockMode = LockMode.NULL, *, allows_parcel: bool = False
+) -> Invalidate:
+    held = lock.granted.pop(rid)
+    lock.invalidated[rid] = _Revoked(held, new_mode)
+    return Invalidate(rid, LockMessage(key, held.mode, new_mode), allows_parcel)
 
 
 def _is_compatible(rid: int, mode: LockMode, request: _Requested) -> bool:
