@@ -12,8 +12,6 @@ import sysconfig
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from comparison import FAST_ROOT_MODE
-
 
 @dataclass(frozen=True)
 class Work:
@@ -36,7 +34,6 @@ class Work:
     """Target for the FUSE requests per unit."""
     in_chart: bool = False
     """True if the README shows it."""
-    root_mode: int = FAST_ROOT_MODE
 
 
 FILES = 5000
@@ -104,12 +101,6 @@ _STATS = Work(
 )
 
 
-def _with_default_root(work: Work) -> Work:
-    """Return the same work on a volume whose root directory still has the mode that mkfs gave it."""
-    what = f"{work.what}, without chmod g="
-    return replace(work, what=what, root_mode=0o755, target=None, max_requests=None, in_chart=False)
-
-
 FIRST = (
     Work("tar x", "tar xf $SOURCE/tree.tar", FILES, in_chart=True),
     Work("cp -a", "cp -a tree/part[0-3] copy", 4 * PART_FILES, preparation="mkdir copy", in_chart=True),
@@ -131,11 +122,8 @@ AFTER_PAUSE = (
 )
 """Work that follows one common pause.  Each uses other files, so that none fills the caches for the next."""
 WARM = (
-    replace(_with_default_root(_IMPORTS), preparation=_IMPORT),
     _BUILD,
-    _with_default_root(_BUILD),
     _STATS,
-    _with_default_root(_STATS),
     replace(_STATS, what="stat through a symbolic link", command=_STAT.format("link/"), preparation="ln -s tree link"),
     Work("ls -lR, repeated", "ls -lR tree", FILES, preparation="ls -lR tree"),
     Work("grep -r, cached", _GREP, FILES, preparation=_GREP, in_chart=True),
