@@ -37,6 +37,7 @@ from scoutfs.files.namespace.directory import find_entry
 from scoutfs.files.namespace.links import links
 from scoutfs.files.store import GrantNeeded, read_lock
 from scoutfs.files.xattr.reading import find_xattr
+from scoutfs.format.dirent import DirentType
 from scoutfs.format.ioctl import O_IOCTLS, POLICY_XATTR
 from scoutfs.format.recalls import UNIT_BLOCKS, WantedBlock
 from scoutfs.format.space import SpaceState
@@ -128,8 +129,11 @@ class StagingWaits:
         self._log = log
         self._may_recall = may_recall
         self._refusal_logged_at = float("-inf")
-        self._renamed: dict[int, int] = {}
-        """Inode that each thread has last renamed with `norecall`, by thread ID, newest last."""
+        self._renamed: dict[int, int | None] = {}
+        """Inode that each thread has last renamed with `norecall`, by thread ID, newest last.
+
+        For a symbolic link it is None, until the thread opens an offline file, which is taken for its target.
+        """
         self.waiters = DataWaiters()
         self.watched: dict[int, _Watch] = {}
         self._calls = Calls()
@@ -215,7 +219,7 @@ class StagingWaits:
         """
         if not self._may_recall() and (entry := self._client.try_ask(read_lock(dir_ino), find_entry, dir_ino, name)):
             self._renamed.pop(pid, None)
-            self._renamed[pid] = entry.ino
+            self._renamed[pid] = None if entry.type == DirentType.LNK else entry.ino
             if len(self._renamed) > RENAMERS_MAX:
                 del self._renamed[next(iter(self._renamed))]
 
@@ -226,7 +230,8 @@ class StagingWaits:
         """
         if not inode.offline_blocks or self._may_recall() or not _is_for_reading(flags):
             return
-        if self._renamed.get(pid) == inode.ino:
+        if self._renamed.get(pid, 0) in (None, inode.ino):
+            self._renamed[pid] = inode.ino
             return
         # Linux leaves O_TRUNC out of an OPEN.
         if not (flags & os.O_TRUNC or opens_to_truncate(await _call_of(pid))):

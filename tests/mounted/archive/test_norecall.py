@@ -166,3 +166,15 @@ def test_an_edit_that_begins_with_a_rename_recalls_the_file(site: Site):
     assert path.read_text() == "OLD\n"
     site.archive("release", path)
     assert REFUSAL in site.cluster.run("sh", "-c", f"mv {path} {path}.1; cat {path}.1", check=False).stderr
+
+
+def test_an_edit_through_a_symbolic_link_recalls_one_file(site: Site):
+    path, _ = site.file("target")
+    other, _ = site.file("unrelated", action="release")
+    path.write_text("old\n")
+    site.archive("release", path)
+    link = path.with_name("symbolic")
+    link.symlink_to(path)
+    edit = f"import fileinput\nfor line in fileinput.input('{link}', inplace=True): print(line.upper(), end='')"
+    assert REFUSAL in site.cluster.run(sys.executable, "-Sc", f"{edit}\nopen('{other}')", check=False).stderr
+    assert (link.read_text(), path.read_text()) == ("OLD\n", "old\n")
