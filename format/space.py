@@ -23,6 +23,11 @@ _INO = struct.Struct("<Q")
 _REPORT = struct.Struct("<QQQI?3x")
 
 
+def recall_reserve(total: int) -> int:
+    """Return how many of a volume's `total` blocks the writers leave to recalls while there is a releaser."""
+    return min(total // 128, 1 << 16)
+
+
 class SpaceRequest(NamedTuple):
     """Request for blocks of the file `ino`.  A node never repeats an `id`.
 

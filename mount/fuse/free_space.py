@@ -7,6 +7,7 @@ from typing import Protocol
 import trio
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.format.space import recall_reserve
 from scoutfs.metadata.free_space import Statfs
 
 FRESH = 0.2
@@ -89,6 +90,7 @@ class FreeSpace:
     ask: requests the figures from the server, and may block for as long as there is no server
     read: reads the figures from the devices
     is_connected: returns True if there is a server
+    has_releaser: returns True while the writers have to leave a reserve to recalls
     """
 
     def __init__(
@@ -97,11 +99,13 @@ class FreeSpace:
         read: Callable[[], Awaitable[Statfs]],
         is_connected: Callable[[], bool],
         own: OwnSpace,
+        has_releaser: Callable[[], bool],
     ) -> None:
         self._ask = ask
         self._read = read
         self._is_connected = is_connected
         self._own = own
+        self._has_releaser = has_releaser
         self._known: Statfs | None = None
         self._included = (0, 0)
         """The parts of `OwnSpace.freed_data_blocks` and `created_inodes` that the cached figures already include."""
@@ -130,13 +134,14 @@ class FreeSpace:
         # With more free blocks, another node has freed some since this one ran out, and the next write will get them.
         if writable is None or free - writable > _KEPT_MAX:
             writable = free
+        reserve = recall_reserve(known.total_data_blocks) if self._has_releaser() else 0
         return SpaceNow(
             known.free_meta_blocks,
             known.total_meta_blocks,
             free,
             known.total_data_blocks,
             known.inode_count,
-            min(free, writable),
+            max(0, min(free - reserve, writable)),
             self._own.is_out_of_metadata,
             is_counted=not isinstance(known, UncountedSpace),
         )

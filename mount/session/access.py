@@ -73,6 +73,10 @@ class VolumeAccess(Protocol):
         """This node's own changes to the free space."""
 
     @property
+    def has_releaser(self) -> bool:
+        """True while a process in the cluster releases files for those that wait for space."""
+
+    @property
     def waiting_for(self) -> str:
         """Reasons why requests are blocked; empty if none is known."""
 

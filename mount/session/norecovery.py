@@ -58,6 +58,7 @@ class NoRecoveryAccess:
     lane = None
     failing = ""
     waiting_for = ""
+    has_releaser = False
 
     def __init__(self, files: NoRecoveryFiles, blocks: BlockCache) -> None:
         self.files = files

@@ -107,7 +107,9 @@ def build_node(
     cluster = cast(Cluster, client)  # a mount without a cluster asks its client only for the free space
     relay = RecallRelay(access.waiters, cluster, unanswered.pending, log)
     read_space = partial(run_in_thread, _stored_space, volume)
-    free_space = FreeSpace(client.statfs, read_space, lambda: client.connected, access.space)
+    free_space = FreeSpace(
+        client.statfs, read_space, lambda: client.connected, access.space, lambda: access.has_releaser
+    )
     ioctl_parts = IoctlNodeParts(
         access.runner,
         cluster,

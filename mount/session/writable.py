@@ -14,6 +14,7 @@ from scoutfs.client.volume.held_locks import NoKernel, RevokedLock
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.data.allocation import Preallocation
+from scoutfs.format.space import SpaceState
 from scoutfs.format.uses import FileUse
 from scoutfs.host.memory import usable_memory
 from scoutfs.host.waiting import interpreted
@@ -115,6 +116,10 @@ class ReadWriteAccess:
         self.space = self._client.transactions
         for name in _APPLIED_OPTIONS:
             self.option_changed(name, options[name])
+
+    @property
+    def has_releaser(self) -> bool:
+        return SpaceState.HAS_RELEASER in self._client.space.state
 
     @property
     def waiting_for(self) -> str:

@@ -21,6 +21,7 @@ from tests.world.commands import ArchiveService, are_offline, init_archive, run_
 from tests.world.ingest_search import CHUNK, MIB, IngestSearch, SlowTarget, contents, read_file
 from tests.world.machine import Machine
 from tests.world.system_calls import SystemCalls
+from tests.world.test_df import df
 from tests.world.world import World, simulated
 
 VOLUME = 12 * MIB
@@ -61,6 +62,15 @@ def fill_until_rationed(world: World, hosts: list[Machine]) -> None:
     first.run(write, "filler", 9 * MIB)
     first.run(SystemCalls.syncfs)
     world.wait_until(lambda: all(host.inside.client.conversation.space.is_rationed for host in hosts), "rations")
+
+
+@simulated
+def test_df_does_not_offer_the_reserve_for_recalls(world: World) -> None:
+    hosts, _ = start(world)
+    fill_until_rationed(world, hosts)
+    for host in hosts:
+        found = df(host)
+        assert found.f_bfree - found.f_bavail == VOLUME // 4096 // 128
 
 
 @pytest.mark.parametrize("fault", ["no_fault", "fault_target_down", "fault_kill_service", "fault_power_off"])

@@ -16,13 +16,20 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from scoutfs.format.space import BLOCKS_MAX, REQUESTS_MAX, SpaceGrant, SpacePlan, SpaceReport, SpaceRequest, SpaceState
+from scoutfs.format.space import (
+    BLOCKS_MAX,
+    REQUESTS_MAX,
+    SpaceGrant,
+    SpacePlan,
+    SpaceReport,
+    SpaceRequest,
+    SpaceState,
+    recall_reserve,
+)
 from scoutfs.metadata.allocator import DATA_FILL_TARGET
 
 LIFETIME = 3.0
 """Seconds for which a releaser counts after its last message."""
-RESERVE_SHARE, RESERVE_MAX = 128, 1 << 16
-"""The reserve is 1/RESERVE_SHARE of the volume, up to RESERVE_MAX blocks."""
 LEAST = 256
 """Blocks of the smallest partial grant.  That covers the largest WRITE."""
 UNREACHABLE_FOR = 1.0
@@ -106,7 +113,7 @@ class SpaceQueue:
         """
         self._free = free
         self._total = total
-        self._reserve = min(total // RESERVE_SHARE, RESERVE_MAX)
+        self._reserve = recall_reserve(total)
         self._committed = committed
         self._unreachable = min(self._unreachable, free or 0)
 

@@ -47,7 +47,7 @@ async def stored() -> Statfs:
 @pytest.fixture
 async def world(autojump_clock, nursery):
     server, own = Server(), Own()
-    space = FreeSpace(server.ask, stored, lambda: server.connected, own)
+    space = FreeSpace(server.ask, stored, lambda: server.connected, own, lambda: False)
     nursery.start_soon(space.run)
     return server, own, space
 
@@ -113,7 +113,7 @@ async def test_the_space_of_a_damaged_volume_is_unknown_until_a_server_answers(a
 
     server = Server()
     server.delay = 5
-    space = FreeSpace(server.ask, damaged, lambda: True, Own())
+    space = FreeSpace(server.ask, damaged, lambda: True, Own(), lambda: False)
     nursery.start_soon(space.run)
     assert not (await space.statfs()).is_counted
     await trio.sleep(5)

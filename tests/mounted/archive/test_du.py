@@ -45,7 +45,7 @@ def test_the_figures_agree_with_the_files_and_the_target_until_the_volume_leaves
     site.archive("verify", offline)
 
     free = os.statvfs(site.root)
-    cluster.run("fallocate", "-l", str(free.f_bavail * free.f_frsize - 4 * MIB), str(site.root / "filler"))
+    cluster.run("fallocate", "-l", str(free.f_bfree * free.f_frsize - 4 * MIB), str(site.root / "filler"))
     cluster.run("scoutfs", "sync", str(site.root))
     refused = site.archive("leave", "--json", site.root, check=False)
     assert (refused.returncode, json.loads(refused.stdout)["room_bytes"]) == (1, 0)
