@@ -96,7 +96,9 @@ class Service:
         self._may_fence = surroundings.may_fence
         self._test_storage = surroundings.test_storage
         self._roots = CommittedRoots(volume)
-        self._locks = LockAndOmapService(volume.seqs, clients.recorded, self._session, self._roots.encoded)
+        self._locks = LockAndOmapService(
+            volume.seqs, clients.recorded, self._session, self._roots.encoded, lambda: volume.stable.has_key
+        )
         self._requests = VolumeRequests(
             volume, self._ask_to_commit, data_size, merge_wait_ms, own_rid, self._shares_commits
         )

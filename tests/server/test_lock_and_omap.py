@@ -20,7 +20,7 @@ class World:
 
     def __init__(self) -> None:
         self.sessions = {rid: ServerSession(1) for rid in (A, B)}
-        self.service = LockAndOmapService(SequenceNumbers(), (), self.sessions.get, lambda: bytes(72))
+        self.service = LockAndOmapService(SequenceNumbers(), (), self.sessions.get, lambda: bytes(72), lambda: True)
         self.seqs = {A: 1, B: 1}
         for rid, session in self.sessions.items():
             session.attach()

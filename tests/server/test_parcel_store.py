@@ -31,7 +31,7 @@ def parcels_in(sends: list[Send]) -> dict[int, bytes]:
 
 def after_a_parcel(mode: LockMode) -> LockServer:
     """Return a server on which B has got the lock in a mode, with a parcel from A."""
-    server = LockServer(itertools.count(10).__next__, lambda seq: None)
+    server = LockServer(itertools.count(10).__next__, lambda seq: None, has_key=lambda: True)
     for rid in (A, B, C):
         server.greeted(rid, takes_parcels=True)
     ask(server, A, WRITE)
@@ -62,7 +62,7 @@ def test_after_a_writer_the_next_grant_waits_for_the_senders() -> None:
 
 
 def test_only_the_writer_can_declare_a_parcel_unchanged() -> None:
-    store = ParcelStore()
+    store = ParcelStore(lambda: True)
     store.released(KEY, A, NULL, PARCEL)
     assert store.take(KEY, B, WRITE) == PARCEL
     store.released(KEY, C, NULL, UNCHANGED)
@@ -72,7 +72,7 @@ def test_only_the_writer_can_declare_a_parcel_unchanged() -> None:
 
 
 def test_a_parcel_for_readers_goes_to_no_other_writer() -> None:
-    store = ParcelStore()
+    store = ParcelStore(lambda: True)
     store.released(KEY, A, READ, PARCEL)
     assert store.take(KEY, B, WRITE) is None
     assert store.take(KEY, A, WRITE) == b""

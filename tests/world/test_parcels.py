@@ -21,6 +21,7 @@ from scoutfs.format.payloads import LockMode
 from scoutfs.fsck.check import check_volume
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.metadata.shared_trees import replay_view
+from scoutfs.server.key_keeper import KeyKeeper
 from scoutfs.storage import Device
 from scoutfs.storage.volume import Volume
 from tests.client.cut_scripts import work_eagerly
@@ -399,6 +400,17 @@ def test_a_node_without_the_extension_gets_commits(world: World, monkeypatch: py
     writer.write(ino, None, b"+")
     assert reader.inode(ino).size == 7
     assert sent(hosts[0]) == 2
+
+
+@simulated
+def test_a_volume_that_earlier_versions_mount_has_no_parcels(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    world.has_key = False
+    monkeypatch.setattr(KeyKeeper, "_may_adopt", lambda _: False)  # as with a key file
+    _, *hosts = started(world)
+    ino, (writer, reader) = shared_file(*hosts)
+    writer.write(ino, None, b"+")
+    assert reader.inode(ino).size == 5
+    assert sent(hosts[0]) == 0
 
 
 @simulated

@@ -37,6 +37,7 @@ class LockAndOmapService:
         collection, checked again for every open-inode query.
     session: returns a node's session, or None if it no longer has one
     roots: returns the committed roots, as in the response to GET_ROOTS
+    has_key: returns True if the committed superblock has HAS_KEY
     """
 
     def __init__(
@@ -45,8 +46,9 @@ class LockAndOmapService:
         recovering: Collection[int],
         session: Callable[[int], ServerSession | None],
         roots: Callable[[], bytes],
+        has_key: Callable[[], bool],
     ) -> None:
-        self.locks = LockServer(seqs.next, seqs.raise_to, recovering)
+        self.locks = LockServer(seqs.next, seqs.raise_to, recovering, has_key)
         self.file_locks = ServerLocks(recovering)
         self._resume_due = trio.Event()
         self._streams: dict[int, Stream] = {}

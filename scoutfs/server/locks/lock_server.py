@@ -110,16 +110,21 @@ class LockServer:
     next_seq: returns a sequence number greater than all earlier ones
     raise_seq: ensures that future sequence numbers exceed its argument
     recovering: rids of clients that may hold locks from the previous server
+    has_key: see `ParcelStore`
     """
 
     def __init__(
-        self, next_seq: Callable[[], int], raise_seq: Callable[[int], None], recovering: Iterable[int] = ()
+        self,
+        next_seq: Callable[[], int],
+        raise_seq: Callable[[int], None],
+        recovering: Iterable[int] = (),
+        has_key: Callable[[], bool] = bool,
     ) -> None:
         self._next_seq = next_seq
         self._raise_seq = raise_seq
         self._recovering = dict.fromkeys(recovering, NO_KEY)  # by rid, the key at which its next report starts
         self._locks: dict[bytes, _Lock] = {}
-        self.parcels = ParcelStore()
+        self.parcels = ParcelStore(has_key)
         self._doubtful: set[tuple[bytes, int]] = set()
         """(Lock name, rid) for each reader that may have items from a lost intent log.  Its lock is revoked."""
 

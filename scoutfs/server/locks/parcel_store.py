@@ -1,6 +1,6 @@
 """The server's record of the locks that have moved without a commit, and of their parcels (spec 07 §14).  Pure."""
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -34,9 +34,13 @@ class _Uncommitted:
 
 
 class ParcelStore:
-    """The parcels of all locks.  A lock is granted only with a valid parcel, or after its senders have committed."""
+    """The parcels of all locks.  A lock is granted only with a valid parcel, or after its senders have committed.
 
-    def __init__(self) -> None:
+    has_key: returns True if the volume has HAS_KEY, which keeps out the versions that know no parcels
+    """
+
+    def __init__(self, has_key: Callable[[], bool]) -> None:
+        self._has_key = has_key
         self._locks: dict[bytes, _Uncommitted] = {}
         self._unable: set[int] = set()
         """The nodes that lack the extension."""
@@ -45,8 +49,8 @@ class ParcelStore:
 
     @property
     def allows_parcels(self) -> bool:
-        """True if all nodes have the extension."""
-        return not self._unable
+        """True if all nodes have the extension, and so will the next server, which has to revoke doubtful readers."""
+        return not self._unable and self._has_key()
 
     def greeted(self, rid: int, *, takes_parcels: bool) -> None:
         """Register a node."""
