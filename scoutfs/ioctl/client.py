@@ -24,6 +24,8 @@ REPORT_TIMEOUT = 3.0
 
 ROOM = abi.ENVELOPE_SIZE - abi.BUFFER_AT
 """Size in bytes of the result buffer in an envelope, the fixed-size ioctl argument that wraps another ioctl."""
+_IN_ENVELOPE = ROOM // BLOCK_SIZE * BLOCK_SIZE
+"""Bytes of the whole blocks that fit there."""
 
 _REASONS = frozendict(
     {
@@ -144,11 +146,12 @@ class MountedPath:
         """Write archived data back into an offline range of a file.
 
         If the mount process cannot read this process's memory, the data is sent in pieces that fit into an envelope.
+        So is a single piece for `ino`, which spares the node a worker process.
 
         ino: inode number of the file to stage; 0 for this file itself
         limit: with `ino`, the offset past which no blocks are preallocated; 0 for none
         """
-        if self._is_memory_accessible:
+        if self._is_memory_accessible and not (ino and len(data) <= _IN_ENVELOPE):
             address = ctypes.cast(ctypes.c_char_p(data), ctypes.c_void_p).value or 0
             try:
                 return self._stage(ino, offset, address, len(data), data_version, limit)
@@ -156,9 +159,8 @@ class MountedPath:
                 if error.errno != errno.EPERM:
                     raise
                 self._is_memory_accessible = False
-        size = ROOM // BLOCK_SIZE * BLOCK_SIZE
-        for at in range(0, len(data), size):
-            piece = data[at : at + size]
+        for at in range(0, len(data), _IN_ENVELOPE):
+            piece = data[at : at + _IN_ENVELOPE]
             self._stage(ino, offset + at, abi.BUFFER_AT, len(piece), data_version, limit, piece)
         return None
 

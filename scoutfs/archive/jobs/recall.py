@@ -42,8 +42,9 @@ def recall_all(volume: ArchivedVolume, inos: Iterable[int], progress: Progress =
     """Recall files in the order in which they are stored in packs, and yield the outcomes.  Raises TargetError."""
     reader = PackReader(volume)
     for batch in catalog.batches(inos, SORTED_MAX):
+        marker = FileMarker(volume)
         for ino in in_pack_order(volume, batch):
-            yield outcome_of(ino, partial(recall, volume, reader, ino, progress=progress))
+            yield outcome_of(ino, partial(recall, volume, reader, ino, progress=progress, marker=marker))
 
 
 def recall(
@@ -52,10 +53,12 @@ def recall(
     ino: int,
     wanted: Callable[[], int | None] = lambda: None,
     progress: Progress = no_progress,
+    marker: FileMarker | None = None,
 ) -> None:
     """Bring a file online.
 
     wanted: called before each step; returns the offset that a program is waiting for, or None
+    marker: shared by many files, so that their directories are read once
 
     Raises BadCopy, ColdObject (after starting a thaw), TargetError, and ScoutfsError (ENOSPC if the file does not fit).
     """
@@ -74,7 +77,8 @@ def recall(
             give_back(volume, ino)
         raise
     # Remove the RELEASED mark now rather than leave it to the service, because the next write makes the record stale.
-    FileMarker(volume).mark(volume.describe(ino) or file, {marks.FAILURE: None} if marks.failure(file) else {})
+    marker = marker or FileMarker(volume)
+    marker.mark(volume.describe(ino) or file, {marks.FAILURE: None} if marks.failure(file) else {})
 
 
 def recall_range(
