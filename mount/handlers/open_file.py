@@ -265,7 +265,7 @@ class ReadWriteOpenFile:
         first, last = offset // BLOCK_SIZE, (stop - 1) // BLOCK_SIZE
         extents = self._extents.find(first, last)
         if extents is None:
-            extents = read_map(items, self.ino, client.total_data_blocks, first, last, self._extents.ahead(first))
+            extents = read_map(items, self.ino, client.known_data_blocks, first, last, self._extents.ahead(first))
             self._extents.add(extents)
         pieces = extents.pieces(first, last)
         if is_mappable:

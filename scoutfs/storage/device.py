@@ -115,6 +115,11 @@ class Device:
         return self._file.size - self.start if self._size is None else self._size
 
     @property
+    def known_size(self) -> int:
+        """The last value of `size`, which takes no system call."""
+        return self._file.known_size - self.start if self._size is None else self._size
+
+    @property
     def is_block_device(self) -> bool:
         """True for a block device, False for a regular file."""
         return stat.S_ISBLK(self._file.status.st_mode)

@@ -235,6 +235,11 @@ class VolumeClient:
         return self.volume.data.size // BLOCK_SIZE
 
     @property
+    def known_data_blocks(self) -> int:
+        """The same without a system call; the device may have grown since."""
+        return self.volume.data.known_size // BLOCK_SIZE
+
+    @property
     def waiting_for(self) -> str:
         """Status text with the known reasons why requests are blocked; empty if there are none."""
         oldest_rescan = next((text for _, text in self._too_small.values()), "")
