@@ -40,7 +40,7 @@ def test_fstrim_on_one_node_discards_space_freed_by_another(cluster: Cluster):
         file.write(contents)
         os.fsync(file)
         fallocate(file.fileno(), PUNCH_HOLE, MIB, 10 * MIB)
-        os.fsync(file)
+    cluster.run("scoutfs", "sync", str(writer))
     (writer / "next").touch()  # in the next transaction, which has returned the freed blocks
     assert image.stat().st_blocks * 512 > 12 * MIB
     done = subprocess.run(["fstrim", "-v", trimmer], capture_output=True, text=True, check=True, timeout=120)

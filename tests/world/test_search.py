@@ -1,10 +1,14 @@
 """The search for broken guarantees, and its ability to replay a run."""
 
 import time
+from collections import Counter
 from functools import partial
+from unittest import mock
 
 import pytest
 
+from scoutfs.format.payloads import LockMode
+from scoutfs.server.locks.parcel_store import ParcelStore
 from tests.budget import SEED, budget, soak
 from tests.world import steps
 from tests.world.archive_search import ArchiveSearch
@@ -25,6 +29,18 @@ def test_guarantees_hold_under_random_faults_and_commands(seed: int) -> None:
 def test_seeds_that_fill_the_volume(seed: int) -> None:
     run = simulate(search, seed)
     assert not run.failure, run.report()
+
+
+def test_the_search_meets_parcels_for_readers_and_for_writers() -> None:
+    def modes_of_parcels(world: World) -> Counter[LockMode]:
+        world.has_intent_log = True
+        with mock.patch.object(ParcelStore, "released", autospec=True, side_effect=ParcelStore.released) as released:
+            Search(world).run(30.0)
+        return Counter(mode for *_, mode, parcel in (call.args for call in released.mock_calls) if len(parcel) > 1)
+
+    run = simulate(modes_of_parcels, 13)
+    assert not run.failure, run.report()
+    assert set(run.value) == {LockMode.READ, LockMode.NULL}
 
 
 def short_search(world: World, kind: type[Search], seconds: float, garbage: int) -> None:

@@ -1,7 +1,7 @@
 """Tenures, which limit how long a node keeps a lock that other nodes want (spec 05 §2.4).  Pure.
 
-Moving a lock is expensive: the old holder commits its changes, and the new holder fetches roots and reads the changed
-blocks.  A tenure is a multiple of that cost, so nodes that share files spend most of their time on useful work.
+Moving a lock is expensive: the old holder writes a record or commits, and the new holder reads what has changed.  A
+tenure is a multiple of the measured cost, so nodes that share files spend most of their time on useful work.
 """
 
 from collections import OrderedDict
