@@ -69,19 +69,38 @@ def test_the_rates_of_images_reach_the_proxmox_page(tmp_path: Path, monkeypatch:
     assert "|reads|10|20|30|40|\n" in page
 
 
-def test_programs_reach_the_table_and_the_chart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_programs_reach_the_table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     documents = importlib.import_module("documents")
     speeds = {"ours": 100, "other": 400, "value": 0.25, "target": None}
     fields = speeds | {"count": 200, "per": "file", "requests": 7, "commits": 0.5}
-    rows = [fields | {"what": "tar : ext4", "in_chart": True}, fields | {"what": "stat : ext4", "in_chart": False}]
+    rows = [fields | {"what": "stat : ext4"}]
     run = {"title": "Everyday programs", "date": "2000-01-01", "commit": "first", "host": "a host", "rows": rows}
     results = tmp_path / "results.json"
     results.write_text(json.dumps(json.loads(documents.RESULTS.read_text()) | {"daily": run}))
     monkeypatch.setattr(documents, "RESULTS", results)
     generated = documents.generated()
     assert "|stat|2,000|500|0.25|200|file|7|0.5|\n" in generated[documents.TOP / "docs/performance.md"]
-    labels = set(ElementTree.fromstring(generated[documents.CHART]).itertext())
-    assert labels & {"tar", "25%", "stat"} == {"tar", "25%"}
+
+
+def test_the_peers_reach_the_tables_and_the_chart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    documents = importlib.import_module("documents")
+    results = {name: part for name, part in json.loads(documents.RESULTS.read_text()).items() if "peers" not in name}
+    rates = {
+        "guests": {"GFS2": 400, "NFS": 50, "ScoutFS": 100},
+        "containers": {"GlusterFS": 0, "MooseFS": 100, "ceph-fuse": 20, "ScoutFS": 300},
+    }
+    for hosts, systems in rates.items():
+        for system, rate in systems.items():
+            rows = [{"what": "turns", "value": rate, "target": None, "hosts": hosts, "system": system}]
+            results[f"peers-{system}-{hosts}"] = {"date": "2000-01-01", "commit": "first", "host": "a", "rows": rows}
+    (tmp_path / "results.json").write_text(json.dumps(results))
+    monkeypatch.setattr(documents, "RESULTS", tmp_path / "results.json")
+    generated = documents.generated()
+    page = generated[documents.TOP / "docs/performance.md"]
+    assert "|ScoutFS|GFS2|NFS|\n|---|--:|--:|--:|\n|turns|100|400|50|\n" in page
+    assert "|turns|300|stale|100|20|\n" in page
+    labels = ElementTree.fromstring(generated[documents.CHART]).itertext()
+    assert [label[:-1] for label in labels if label.endswith("\N{MULTIPLICATION SIGN}")] == ["0.25", "2", "3"]
 
 
 def test_a_run_can_be_limited_to_our_columns_and_resumed() -> None:

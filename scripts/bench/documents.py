@@ -27,7 +27,18 @@ _ORIGIN = "date", "commit", "host"
 _IN_SYNCS = "append and fsync", "pgbench"
 """Workloads that the overview leaves to the table of syncs, so that the page has one figure for each."""
 
-_TEXT, _BAR = "#768390", "#3987e5"
+_OURS = "ScoutFS"
+_PANELS = (
+    ("GFS2", "guests", ["GFS2"]),
+    ("NFS", "guests", ["NFS"]),
+    ("the best in user space", "containers", ["GlusterFS", "MooseFS", "ceph-fuse"]),
+)
+"""Columns of the chart: title, kind of host, and the systems of which the fastest counts in each row."""
+
+Rates = dict[str, dict[tuple[str, str], float]]
+"""Operations per second by workload, and by kind of host and system.  0 means that the system returned stale data."""
+
+_TEXT, _BAR, _LOSS = "#768390", "#3987e5", "#d9772b"
 """Colors that are readable on light and dark backgrounds."""
 
 
@@ -48,10 +59,15 @@ def generated() -> dict[Path, str]:
     """Return the contents that the documents should have."""
     results = json.loads(RESULTS.read_text())
     rows = {name: part["rows"] for name, part in results.items()}
-    charts = {CHART: _chart([row for row in rows["daily"] if row.get("in_chart")])}
+    peers: Rates = {}
+    for row in (row for name in rows if name.startswith("peers-") for row in rows[name]):
+        peers.setdefault(row["what"], {})[row["hosts"], row["system"]] = row["value"]
+    charts = {CHART: _chart(peers)}
     with_targets = [part for part in results.values() if any(row["target"] is not None for row in part["rows"])]
     parts = {
-        "chart": f"![Speed of programs on one node, relative to ext4 on the same disk]({CHART.relative_to(TOP)})",
+        "chart": f"![Speed of ScoutFS relative to GFS2, NFS and systems in user space]({CHART.relative_to(TOP)})",
+        "guests": _peers(peers, "guests"),
+        "containers": _peers(peers, "containers"),
         "origins": _origins(results),
         "daily": _daily([row for row in rows["daily"] if "ours" in row]),
         "overview": _side_by_side(rows["overview"], rows.get("array", [])),
@@ -145,23 +161,51 @@ def _targets(rows: list[Row]) -> str:
     return _table(["Measurement", "Result", "Target"], [cells(row) for row in rows if row["target"] is not None])
 
 
-def _chart(rows: list[Row]) -> str:
-    left, scale, bottom = 270, 370 / max(1, *(row["value"] for row in rows)), 36 + 24 * len(rows)
+def _peers(rates: Rates, hosts: str) -> str:
+    """Return a table with a column for each system that has run on one kind of host, ours first."""
+    others = [system for each in rates.values() for kind, system in each if kind == hosts]
+    systems = list(dict.fromkeys([_OURS, *others]))
+
+    def cell(rate: float | None) -> str:
+        return "" if rate is None else _number(rate) if rate else "stale"
+
+    cells = [[work, *(cell(each.get((hosts, system))) for system in systems)] for work, each in rates.items()]
+    return _table([f"Per second, in {hosts}", *systems], cells)
+
+
+def _chart(rates: Rates) -> str:
+    """Draw our speed relative to the systems of `_PANELS`, as bars on a logarithmic scale."""
+    left, bottom = 300, 52 + 21 * len(rates)
     lines = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" width="780" height="{bottom + 24}" viewBox="0 0 780 {bottom + 24}"',
-        f' font-family="sans-serif" font-size="14" fill="{_TEXT}">',
-        f'<text x="{left}" y="18" font-weight="bold">Speed of programs on one node, relative to ext4</text>',
-        f'<path d="M{left + scale:.0f} 30V{bottom}" stroke="{_TEXT}" stroke-dasharray="2 4"/>',
-        f'<text x="{left + scale:.0f}" y="{bottom + 16}" text-anchor="middle">ext4</text>',
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="840" height="{bottom + 28}" viewBox="0 0 840 {bottom + 28}"',
+        f' font-family="sans-serif" font-size="13" fill="{_TEXT}" text-anchor="middle">',
+        f'<text x="{left - 8}" y="36" text-anchor="end" font-weight="bold">Speed of ScoutFS, relative to</text>',
+        f'<text x="{left + 270}" y="{bottom + 20}">Right of a line: ScoutFS is faster.  Logarithmic scale.</text>',
     ]
-    for number, row in enumerate(sorted(rows, key=lambda row: -row["value"])):
-        y, width = 48 + 24 * number, round(row["value"] * scale)
+    rows = {60 + 21 * number: work for number, work in enumerate(rates)}
+    lines += [f'<text x="{left - 8}" y="{y}" text-anchor="end">{escape(work)}</text>' for y, work in rows.items()]
+    for number, (title, hosts, systems) in enumerate(_PANELS):
+        x = left + 90 + 180 * number
         lines += [
-            f'<text x="{left - 8}" y="{y}" text-anchor="end">{escape(row["what"].split(" : ")[0])}</text>',
-            f'<rect x="{left}" y="{y - 13}" width="{width}" height="16" rx="2" fill="{_BAR}"/>',
-            f'<text x="{left + width + 6}" y="{y}">{row["value"]:.0%}</text>',
+            f'<text x="{x}" y="18" font-size="11">in {hosts}</text>',
+            f'<text x="{x}" y="36" font-weight="bold">{title}</text>',
+            f'<path d="M{x} 44V{bottom}" stroke="{_TEXT}"/>',
         ]
+        for y, work in rows.items():
+            ours = rates[work].get((hosts, _OURS))
+            best = max(rates[work].get((hosts, system), 0) for system in systems)
+            lines += _bar(x, y, ours / best) if ours and best else []
     return "\n".join([*lines, "</svg>\n"])
+
+
+def _bar(x: int, y: int, ratio: float) -> list[str]:
+    """Draw a ratio as a bar that begins at x, with its label on the other side."""
+    width = min(84, max(1, round(60 * abs(math.log10(ratio)))))
+    start, color, label, anchor = (x, _BAR, x - 5, "end") if ratio >= 1 else (x - width, _LOSS, x + 5, "start")
+    return [
+        f'<rect x="{start}" y="{y - 11}" width="{width}" height="13" rx="2" fill="{color}"/>',
+        f'<text x="{label}" y="{y}" text-anchor="{anchor}">{float(f"{ratio:.2g}"):g}&#215;</text>',
+    ]
 
 
 def _size_chart(rows: list[Row]) -> str:

@@ -32,8 +32,6 @@ class Work:
     """Minimum speed, relative to ext4."""
     max_requests: float | None = None
     """Target for the FUSE requests per unit."""
-    in_chart: bool = False
-    """True if the README shows it."""
 
 
 FILES = 5000
@@ -80,7 +78,7 @@ _RSYNC = "rsync -a $SOURCE/tree/ tree/"
 _GREP = "grep -rc abc tree"
 _STAT = '$PYTHON -Sc "$STAT" {} < $SOURCE/list'
 
-_IMPORTS = Work("Python imports", _IMPORT, 1, "run", _INSTALL, target=0.7, in_chart=True)
+_IMPORTS = Work("Python imports", _IMPORT, 1, "run", _INSTALL, target=0.7)
 _BUILD = Work(
     "C build",
     "make -s -C project",
@@ -88,7 +86,6 @@ _BUILD = Work(
     preparation="rm -rf project; cp -r $SOURCE/project .",
     needs=("make", "cc"),
     target=0.8,
-    in_chart=True,
 )
 _STATS = Work(
     "stat by absolute path",
@@ -102,22 +99,22 @@ _STATS = Work(
 
 
 FIRST = (
-    Work("tar x", "tar xf $SOURCE/tree.tar", FILES, in_chart=True),
-    Work("cp -a", "cp -a tree/part[0-3] copy", 4 * PART_FILES, preparation="mkdir copy", in_chart=True),
+    Work("tar x", "tar xf $SOURCE/tree.tar", FILES),
+    Work("cp -a", "cp -a tree/part[0-3] copy", 4 * PART_FILES, preparation="mkdir copy"),
     Work(
         "cp -a, 4 processes",
         "echo tree/part[4-7] | xargs -n 1 -P 4 cp -a -t copies",
         4 * PART_FILES,
         preparation="mkdir copies",
     ),
-    Work("git clone", "git clone -q --no-hardlinks $SOURCE clone", FILES, needs=("git",), in_chart=True),
+    Work("git clone", "git clone -q --no-hardlinks $SOURCE clone", FILES, needs=("git",)),
     # Git reads all files that have changed in the same second as its index.
     Work("git status, repeated", _STATUS, FILES, preparation=f"sleep 1; {_STATUS}; {_STATUS}", needs=("git",)),
 )
 AFTER_PAUSE = (
-    Work("git status", _STATUS, FILES, needs=("git",), target=0.6, max_requests=0.2, in_chart=True),
-    Work("rsync, nothing to do", _RSYNC, FILES, preparation=_RSYNC, needs=("rsync",), target=0.75, in_chart=True),
-    Work("du", "du -s copy copies", 8 * PART_FILES, in_chart=True),
+    Work("git status", _STATUS, FILES, needs=("git",), target=0.6, max_requests=0.2),
+    Work("rsync, nothing to do", _RSYNC, FILES, preparation=_RSYNC, needs=("rsync",), target=0.75),
+    Work("du", "du -s copy copies", 8 * PART_FILES),
     _IMPORTS,
 )
 """Work that follows one common pause.  Each uses other files, so that none fills the caches for the next."""
@@ -126,18 +123,16 @@ WARM = (
     _STATS,
     replace(_STATS, what="stat through a symbolic link", command=_STAT.format("link/"), preparation="ln -s tree link"),
     Work("ls -lR, repeated", "ls -lR tree", FILES, preparation="ls -lR tree"),
-    Work("grep -r, cached", _GREP, FILES, preparation=_GREP, in_chart=True),
+    Work("grep -r, cached", _GREP, FILES, preparation=_GREP),
     Work("grep > file", "grep -av needle $SOURCE/tree.tar > lines", FILES),
-    Work("SQLite inserts", '$PYTHON -Sc "$INSERT"', INSERTS, "insert", in_chart=True),
+    Work("SQLite inserts", '$PYTHON -Sc "$INSERT"', INSERTS, "insert"),
     Work("write here, read on another node", '$PYTHON -Sc "$TURNS" turns $OTHER/turns', TURNS, "turn"),
-    Work("cp and sync of a large file", "cp $SOURCE/large .; sync large", LARGE_MIB, "MiB", in_chart=True),
+    Work("cp and sync of a large file", "cp $SOURCE/large .; sync large", LARGE_MIB, "MiB"),
     # last, because the node deletes the inodes afterwards, in the background
-    Work("rm -r", "rm -r copy", 4 * PART_FILES, in_chart=True),
+    Work("rm -r", "rm -r copy", 4 * PART_FILES),
 )
 COLD = (
-    Work(
-        "dd from a large file, uncached", "dd if=large of=/dev/null bs=1M status=none", LARGE_MIB, "MiB", in_chart=True
-    ),
+    Work("dd from a large file, uncached", "dd if=large of=/dev/null bs=1M status=none", LARGE_MIB, "MiB"),
     Work("grep -r, uncached", _GREP, FILES),
 )
 """Work on a filesystem that has just been mounted."""
