@@ -73,10 +73,11 @@ class DirectoryGuard:
         def ended(result: outcome.Outcome[int]) -> None:
             self._guards.queued.remove(self)
             self._changed()
+            result.unwrap()
 
-        if self._fd is not None and not self.is_queued and len(self._guards.queued) < THREADS_MAX:
+        if (fd := self._fd) is not None and not self.is_queued and len(self._guards.queued) < THREADS_MAX:
             self._guards.queued.add(self)
-            self._guards.own_calls.start(_CALL, partial(self._mount.flock, self._fd, fcntl.LOCK_EX), ended)
+            self._guards.own_calls.start(_CALL, lambda thread: self._mount.flock(fd, fcntl.LOCK_EX), ended)
 
     async def release(self) -> None:
         """Release the lock, and keep the descriptor."""
