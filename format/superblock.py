@@ -67,8 +67,6 @@ VERSION_BITS = EXCLUDES_MODULE | INTENT_LOG | HAS_KEY
 """The bits of `fmt_vers` that are not part of the format version."""
 
 ROOT_INO = 1
-UNUSED_GID = 65535
-"""Group of a new root directory.  No system gives it members, because it was the error value of 16-bit IDs."""
 
 
 class SuperFlag(IntFlag):

@@ -18,7 +18,6 @@ from scoutfs.files.quota import transfer
 from scoutfs.files.quota_ledger import Attributes
 from scoutfs.files.xattr.reading import locate_xattr
 from scoutfs.files.xattr.writing import CAPABILITIES, remove_file_capabilities
-from scoutfs.format.superblock import ROOT_INO, UNUSED_GID
 
 
 class NewAttributes(NamedTuple):
@@ -46,7 +45,6 @@ def set_attributes(
 
     Unless a mode is given too, changing the owner or group of a non-directory clears S_ISUID and S_ISGID.  So does
     chown(2) with both IDs set to -1.  Permission to change the times must already have been checked.
-    The group that replaces `UNUSED_GID` on the root directory gets the permissions that mkfs has left out.
 
     checked_uid: user whose permissions were checked before the cluster lock was granted.  The inode must still belong
         to this user, who must be in its new group.  Quotas treat the user as unprivileged.
@@ -69,8 +67,6 @@ def set_attributes(
     if inode.retention:
         raise NotPermitted(f"inode {ino} is retained")
     gid = inode.gid if new.gid is None else new.gid
-    if mode is None and ino == ROOT_INO and inode.gid == UNUSED_GID != gid:
-        mode = inode.mode | (inode.mode & stat.S_IRWXO) << 3  # the members had the permissions of others so far
     if mode is not None and (new.mode is not None or mode != inode.mode):
         if inode.is_symlink:
             raise Unsupported(f"inode {ino} is a symbolic link: its mode cannot change")

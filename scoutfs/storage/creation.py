@@ -1,6 +1,5 @@
 """Creation of a volume: its initial blocks, and the order in which they are written (spec 01 §6.3, §6.4)."""
 
-import stat
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -33,7 +32,7 @@ from scoutfs.format.inode import FIRST_READDIR_POS, build_inode
 from scoutfs.format.key_record import KeyRecord
 from scoutfs.format.keys import FsType, InodeIndexType, Key, Zone
 from scoutfs.format.quorum import QuorumBlock, QuorumConfig, SlotAddress, config_to_struct
-from scoutfs.format.superblock import HAS_KEY, INTENT_LOG, ROOT_INO, UNUSED_GID, SuperBlockStruct, SuperFlag
+from scoutfs.format.superblock import HAS_KEY, INTENT_LOG, ROOT_INO, SuperBlockStruct, SuperFlag
 from scoutfs.storage.backup import erase_backups
 from scoutfs.storage.device import Device
 from scoutfs.storage.key_copies import erase_key_copies, write_key_copies
@@ -67,6 +66,7 @@ SINGLE_META_LEAST = 384 << 20
 
 _SINGLE_META_PERCENT = 4
 _SEQ = 1
+_ROOT_MODE = 0o040755
 _ZERO_INODE_FIELDS = (
     *("size", "meta_seq", "data_seq", "data_version", "online_blocks", "offline_blocks", "next_xattr_id", "version"),
     *("rdev", "flags", "proj"),
@@ -187,10 +187,8 @@ class NewVolume:
         time = {"sec": sec, "nsec": nsec}
         fields: dict[str, Any] = dict.fromkeys(_ZERO_INODE_FIELDS, 0)
         fields |= dict.fromkeys(("atime", "ctime", "mtime", "crtime"), time)
+        fields |= {"next_readdir_pos": FIRST_READDIR_POS, "nlink": 2, "mode": _ROOT_MODE}
         fields["uid"], fields["gid"] = self.root_owner
-        # Unless the group has no permissions, Linux asks the node for the ACL of this directory in each path walk.
-        permissions = 0o705 if fields["gid"] == UNUSED_GID else 0o755
-        fields |= {"next_readdir_pos": FIRST_READDIR_POS, "nlink": 2, "mode": stat.S_IFDIR | permissions}
         index = Key(Zone.INODE_INDEX, 0, InodeIndexType.META_SEQ, 0, ROOT_INO)
         return (index, b""), (Key(Zone.FS, ROOT_INO, FsType.INODE), build_inode(fields, self.fmt_vers))
 

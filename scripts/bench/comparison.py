@@ -29,6 +29,8 @@ WAKE_HERE = Path("/sys/module/fuse/parameters/wake_here")
 """Host-wide parameter that wakes a mount on the processor of its caller; not every kernel has it."""
 USER = 65534
 """User and group ID of the ordinary user that runs the workloads."""
+FAST_ROOT_MODE = 0o705
+"""Mode of a root directory after `chmod g=` (docs/how-to/mounting.md#speed-up-absolute-paths)."""
 NODE_MEMORY_MAX = 128
 """Target in MiB for `memory_without_cache`."""
 DATA_SIZE = 4 << 30

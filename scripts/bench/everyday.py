@@ -12,6 +12,8 @@ import sysconfig
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from comparison import FAST_ROOT_MODE
+
 
 @dataclass(frozen=True)
 class Work:
@@ -32,6 +34,7 @@ class Work:
     """Minimum speed, relative to ext4."""
     max_requests: float | None = None
     """Target for the FUSE requests per unit."""
+    root_mode: int = FAST_ROOT_MODE
 
 
 FILES = 5000
@@ -98,6 +101,12 @@ _STATS = Work(
 )
 
 
+def _with_default_root(work: Work) -> Work:
+    """Return the same work on a volume whose root directory still has the mode that mkfs gave it."""
+    what = f"{work.what}, without chmod g="
+    return replace(work, what=what, root_mode=0o755, target=None, max_requests=None)
+
+
 FIRST = (
     Work("tar x", "tar xf $SOURCE/tree.tar", FILES),
     Work("cp -a", "cp -a tree/part[0-3] copy", 4 * PART_FILES, preparation="mkdir copy"),
@@ -119,8 +128,11 @@ AFTER_PAUSE = (
 )
 """Work that follows one common pause.  Each uses other files, so that none fills the caches for the next."""
 WARM = (
+    replace(_with_default_root(_IMPORTS), preparation=_IMPORT),
     _BUILD,
+    _with_default_root(_BUILD),
     _STATS,
+    _with_default_root(_STATS),
     replace(_STATS, what="stat through a symbolic link", command=_STAT.format("link/"), preparation="ln -s tree link"),
     Work("ls -lR, repeated", "ls -lR tree", FILES, preparation="ls -lR tree"),
     Work("grep -r, cached", _GREP, FILES, preparation=_GREP),

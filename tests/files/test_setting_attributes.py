@@ -29,7 +29,6 @@ from scoutfs.format.inode import InodeFlag
 from scoutfs.format.keys import Key, Zone
 from scoutfs.format.quota import QuotaOp, QuotaRuleFlag, QuotaSource
 from scoutfs.format.srch import SearchEntry
-from scoutfs.format.superblock import UNUSED_GID
 from tests.files.world import ROOT_INO, World
 
 CALLER = Caller(5, 6, frozenset({6, 7}), Capability(0))
@@ -397,20 +396,3 @@ def test_the_locks_of_an_operation(seq: int) -> None:
     assert world.runs <= 3
     world.run(unlink, ROOT_INO, b"f", ino)
     world.check()
-
-
-@pytest.mark.parametrize(
-    ("old", "new", "mode"),
-    [
-        (NewAttributes(0o705, gid=UNUSED_GID), NewAttributes(gid=7), 0o755),
-        (NewAttributes(0o725, gid=UNUSED_GID), NewAttributes(gid=0), 0o775),
-        (NewAttributes(0o700, gid=UNUSED_GID), NewAttributes(gid=7), 0o700),
-        (NewAttributes(0o705, gid=UNUSED_GID), NewAttributes(0o705, gid=7), 0o705),
-        (NewAttributes(0o705, gid=UNUSED_GID), NewAttributes(uid=5), 0o705),
-        (NewAttributes(0o705, gid=6), NewAttributes(gid=7), 0o705),
-    ],
-)
-def test_the_first_group_of_the_root_keeps_what_its_members_could_do(old: NewAttributes, new: NewAttributes, mode: int):
-    world = World()
-    world.run(set_attributes, ROOT_INO, old, ROOT)
-    assert world.run(set_attributes, ROOT_INO, new, ROOT).mode == stat.S_IFDIR | mode

@@ -30,7 +30,6 @@ def test_all_ways_to_read_agree_with_the_model(cluster: Cluster, each_type: None
     mounts = [cluster.mount(volume, 0, "wait=30")]
     mounts += [cluster.mount(volume, None, "wait=30", name=f"client{number}") for number in range(1, count)]
     directories = [str(mount.directory) for mount in mounts]
-    os.chown(directories[0], 0, 0)  # the first chgrp also changes the mode, which the model does not know
 
     seed = 100 * SEED + 10 * count + len(cluster.mount_type.partition(".")[0])
     command = [sys.executable, "-m", "tests.conformance.coherence", "--seed", str(seed), *BUDGET]

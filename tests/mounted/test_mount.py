@@ -55,7 +55,7 @@ def test_three_members_from_one_shell_elect_a_leader(cluster: Cluster):
 def test_the_mount_shows_root_and_hides_the_control_directory(cluster: Cluster):
     mount = cluster.mount(cluster.volume(1, loop=False), 0, "wait=20")
     root = os.stat(mount.directory)
-    assert (root.st_ino, stat.S_IMODE(root.st_mode), root.st_nlink, root.st_uid) == (1, 0o705, 2, 0)
+    assert (root.st_ino, stat.S_IMODE(root.st_mode), root.st_nlink, root.st_uid) == (1, 0o755, 2, 0)
     assert abs(root.st_mtime - time.time()) < 600
     assert os.listdir(mount.directory) == []
     control = os.stat(mount.control(""))

@@ -116,12 +116,13 @@ def test_an_invalidation_does_not_make_linux_ignore_a_new_mode(mount: MemoryMoun
         assert "Permission denied" in intruder.stdout.read()
 
 
-def test_paths_through_a_new_root_need_no_requests(cluster: Cluster):
-    """If its group had permissions, most kernels would ask for the root's ACL in each walk."""
+def test_paths_through_a_root_without_group_permissions_need_no_requests(cluster: Cluster):
+    """The advice of docs/how-to/mounting.md.  Without it, most kernels ask for the root's ACL in each walk."""
     walks = 5000
     node = cluster.mount(cluster.volume(1), 0, "wait=60")
     (node.directory / "home").mkdir()
     (node.directory / "home/file").touch()
+    cluster.run("chmod", "g=", str(node.directory))
     before = node.request_counts()
     as_user = {"user": NOBODY, "group": NOBODY, "extra_groups": []}
     command = ["stat", "--printf=", *["home/file"] * walks]
@@ -129,16 +130,3 @@ def test_paths_through_a_new_root_need_no_requests(cluster: Cluster):
     requests = node.request_counts() - before
     # The first walk and the counting itself take a few.
     assert requests.total() < walks / 50, requests
-
-
-def test_a_new_root_shuts_out_neither_the_group_root_nor_a_later_group(cluster: Cluster):
-    top = cluster.mount(cluster.volume(1), 0, "wait=60").directory
-    (top / "file").touch()
-
-    def listing(group: int) -> bytes:
-        return subprocess.check_output(["ls"], cwd=top, user=NOBODY, group=group, extra_groups=[], timeout=60)
-
-    assert listing(0) == listing(100) == b"file\n"
-    os.chown(top, -1, 100)
-    assert listing(0) == listing(100) == b"file\n"
-    assert stat.S_IMODE(top.stat().st_mode) == 0o755

@@ -15,7 +15,7 @@ from typing import Any
 from scoutfs.errors import BadValue, ScoutfsError, UsageError
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE
 from scoutfs.format.label import LABEL_MAX, label_fault
-from scoutfs.format.superblock import FORMAT_VERSION_MAX, UNUSED_GID
+from scoutfs.format.superblock import FORMAT_VERSION_MAX
 from scoutfs.host.amounts import parse_count, parse_number, parse_size
 from scoutfs.host.sizes import size_text
 from scoutfs.host.standard_streams import open_missing_streams
@@ -175,7 +175,7 @@ def _parser(program: str) -> CommandParser:
     add("-V", "--format-version", metavar="1|2", type=parse_format_version, default=FORMAT_VERSION_MAX, help=text)
     text = f"name of the volume for LABEL= in /etc/fstab, at most {LABEL_MAX} bytes"
     add("-L", "--label", metavar="NAME", type=_label, default="", help=text)
-    add("--root-owner", metavar="UID:GID", type=_owner, help="owner and group of the root directory")
+    add("--root-owner", metavar="UID:GID", type=_owner, help="owner of the root directory (default 0:0)")
     text = "reservations: built in, by the persistent reservations of SCSI or NVMe devices; daemon: by scoutfs-fenced"
     text += "; auto (default): reservations if they work"
     add("--fencing", metavar="METHOD", choices=(AUTO, RESERVATIONS, DAEMON), default=AUTO, help=text)
@@ -269,7 +269,7 @@ def _make(request: _Request, io: SystemIO, environment: Mapping[str, str]) -> No
             data_blocks,
             request.slots,
             request.zone_blocks,
-            request.root_owner or (0, 0 if request.kernel_hosts else UNUSED_GID),
+            request.root_owner or (0, 0),
             method == RESERVATIONS,
             request.kernel_hosts,
             request.has_intent_log,

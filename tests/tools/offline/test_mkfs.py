@@ -243,7 +243,7 @@ def test_the_parts_of_one_device_equal_two_devices(capsys):
     """The two parts equal the devices of the original, block for block."""
     sparse("v", 128 * GIB)
     with without_key():
-        mkfs_runs(capsys, "--no-intent-log", "--root-owner=0:0", "--metadata-size=64G", *SLOT, "v")
+        mkfs_runs(capsys, "--no-intent-log", "--metadata-size=64G", *SLOT, "v")
     whole = Image.of_file(Path("v"))
     expected = load("v2-64G", "meta")
     expected.size = whole.size
@@ -286,16 +286,6 @@ def test_the_owner_of_the_root_directory(version, capsys):
     with Filesystem.open("v") as files:
         root = files.inode(1)
         assert (root.uid, root.gid, root.mode) == (1000, 2**32 - 2, 0o040755)
-
-
-@pytest.mark.parametrize(("options", "expected"), [([], (0, 65535, 0o040705)), (["--kernel-hosts"], (0, 0, 0o040755))])
-def test_the_root_directory_has_no_group_unless_the_kernel_module_takes_part(options, expected, capsys):
-    sparse("m", 64 * GIB)
-    sparse("d", GIB)
-    mkfs_runs(capsys, "-A", *SLOT, *options, "m", "d")
-    with Filesystem.open("d", "m") as files:
-        root = files.inode(1)
-        assert (root.uid, root.gid, root.mode) == expected
 
 
 @pytest.mark.parametrize("owner", ["1000", "1000:", ":5", "-1:5", "alice:users", "4294967295:5", "5:5:5", "5.5"])

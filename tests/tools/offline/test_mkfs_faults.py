@@ -19,7 +19,7 @@ from tests.tools.recorded import set_identity
 
 MIB = 1 << 20
 SECTOR = 512
-ARGUMENTS = ("--no-intent-log", "--root-owner=0:0", "-q", "-A", "-Q", "0,127.0.0.1,12345")
+ARGUMENTS = ("--no-intent-log", "-q", "-A", "-Q", "0,127.0.0.1,12345")
 SINGLE_SIZE = 192 * MIB
 SINGLE_SPLIT = ("--metadata-size", "128M")
 

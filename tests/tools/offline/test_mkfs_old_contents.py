@@ -123,7 +123,7 @@ def test_force_overwrites_an_old_volume_completely(capsys):
     meta, data = unpack_volume("v2-15slot", Path())
     _run_slot(1)
     with without_key():
-        mkfs_runs(capsys, "-A", "-ff", "--no-intent-log", "--root-owner=0:0", *SLOT, "m", "d")
+        mkfs_runs(capsys, "-A", "-ff", "--no-intent-log", *SLOT, "m", "d")
     assert Image.of_file(meta) == load("v2-1slot", "meta")
     assert Image.of_file(data) == load("v2-1slot", "data")
 
