@@ -42,7 +42,7 @@ from scoutfs.format.acl import AclEntry, AclTag, parse_acl
 from scoutfs.format.block import BlockError
 from scoutfs.format.keys import InodeIndexType
 from scoutfs.format.quota import QuotaOp, QuotaRuleFlag, QuotaSource
-from scoutfs.format.space import ReleaserRank, SpacePlan, SpaceReport, SpaceRequest
+from scoutfs.format.space import ReleaserRank, SpacePlan, SpaceReport, SpaceRequest, recall_reserve
 from scoutfs.format.uses import FileUse
 from scoutfs.format.xattr import IndxEntry, Xattr
 from scoutfs.ioctl.mounted_volume import BlockedCall, Description, MountedVolume
@@ -108,6 +108,7 @@ __all__ = [
     "limited_owner",
     "parse_acl",
     "parse_rule",
+    "recall_reserve",
     "rule_text",
     "walk",
 ]

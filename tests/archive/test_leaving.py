@@ -60,9 +60,11 @@ def test_it_continues_after_a_power_cut_at_any_step_and_leaves_the_target_alone(
 def test_nothing_changes_unless_all_files_fit(model: ArchiveModel):
     volume = model.volume
     model.add_released("a", "sparse")
-    volume.capacity = 2 * BLOCK
+    volume.capacity = 128 * BLOCK  # one block of it is the reserve for recalls
+    model.write("filler", data=b"x" * 126 * BLOCK)
+    volume.commit()
     before = dict(volume.nodes)
-    with pytest.raises(ScoutfsError, match=r"need 8 KiB, but .* grow it by 64 B"):
+    with pytest.raises(ScoutfsError, match=r"need 8 KiB, but .* grow it by 4 KiB"):
         leave(volume)
     assert volume.nodes == before
 

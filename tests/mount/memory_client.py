@@ -44,6 +44,7 @@ class MemoryClient:
         self.world = world or World()
         self.world.strict = False
         self.total_meta_blocks, self.total_data_blocks = 2000, self.world.space.total_blocks
+        self.known_data_blocks = self.total_data_blocks
         self.quotas = self.world
         self.ino_pools = InoPools(None, None, time.monotonic)
         self.dirty_data = Data(self.world)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from itertools import chain
 
-from scoutfs.api import Description, ScoutfsError
+from scoutfs.api import Description, ScoutfsError, recall_reserve
 from scoutfs.archive.files import marks, orders
 from scoutfs.archive.files.comparison import DataConflict
 from scoutfs.archive.files.contents import NO_COPY
@@ -23,15 +23,12 @@ from scoutfs.archive.jobs import holdings, recall
 from scoutfs.archive.jobs.copier import Progress, no_progress
 from scoutfs.archive.targets import packs
 from scoutfs.archive.targets.targets import ColdObject
-from scoutfs.format.block import SMALL_BLOCK_SIZE
-from scoutfs.format.space import recall_reserve
 from scoutfs.host.sizes import count_text, size_text
 
 THAW_PAUSE = 60.0
 """Seconds between two attempts at the copies that are being thawed."""
 COMMIT_PAUSE = 0.2
 """Seconds between two checks of whether all nodes have committed."""
-
 
 Report = Callable[[int, ScoutfsError], None]
 """Callback for each file that prevents the leaving, with its inode number and the reason."""
@@ -59,7 +56,7 @@ class LeavingAttempt:
         self._feed = ChangeFeed(volume)
         self.need = self._examine(_changed(self._feed))
         free, total = volume.data_space()
-        self.room = max(free - recall_reserve(total // SMALL_BLOCK_SIZE) * SMALL_BLOCK_SIZE, 0)
+        self.room = max(free - recall_reserve(total // packs.BLOCK_SIZE) * packs.BLOCK_SIZE, 0)
         """Bytes that the volume can take."""
 
     def check(self) -> None:
