@@ -39,7 +39,7 @@ PROMISED = {
         BlockedCall ChangedWhileRead DamagedBlock DamagedItem DataExtent DirectoryEntry FileUse Filesystem INODE_BYTES
         IndexedInode Inode InodeIndexType LIMIT_PRIO Link MountedVolume NotFound OfflineError QuotaOwner REACHED_PRIO
         ReleaserRank Rule ScoutfsError SpacePlan SpaceReport SpaceRequest Statfs TREE_XATTR Total
-        charged_bytes extra_metadata limit_rule limited_owner walk""",
+        charged_bytes extra_metadata limit_rule limited_owner recall_reserve walk""",
     api.Filesystem: """
         acl close contents data_segments extents getxattr inode last_stable_seq links listxattr lookup open orphans
         parent paths quota_rules read readdir readlink refresh resolve search_xattrs statfs totals walk_inodes
