@@ -3,10 +3,12 @@
 import errno
 import os
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from enum import IntFlag
 from itertools import groupby
 from typing import NamedTuple
+
+import trio
 
 from scoutfs.files.errors import OfflineError
 from scoutfs.files.inode import BLOCK_SIZE
@@ -85,7 +87,7 @@ class AwaitedBlock(NamedTuple):
 class DataWaiters:
     """Table of blocked requests, oldest first.
 
-    on_wait: callback that runs whenever a request starts waiting, or moves up because another one has stopped
+    serial: counter that advances whenever a request may have started waiting, or has moved up in the table
     listened_at: monotonic time at which an archiver on this host last listed the waiters
     relayed_at: monotonic time at which an archiver on another node last did so
     """
@@ -94,7 +96,8 @@ class DataWaiters:
         self._waiters: dict[Waiter, None] = {}
         self._reads = Counter[int]()
         """Number of waiting reads, by user ID."""
-        self.on_wait: Callable[[], None] = lambda: None
+        self.serial = 1
+        self._changed = trio.Event()
         self.listened_at = float("-inf")
         self.relayed_at = float("-inf")
 
@@ -124,7 +127,7 @@ class DataWaiters:
         known.op = op
         known.check()
         self._waiters[known] = None
-        self.on_wait()
+        self.wake()
         return known
 
     def remove(self, waiter: Waiter) -> None:
@@ -132,7 +135,17 @@ class DataWaiters:
         del self._waiters[waiter]
         self._reads[waiter.locks.reader] -= 1
         if self._waiters:
-            self.on_wait()
+            self.wake()
+
+    def wake(self) -> None:
+        """Advance `serial`, and end each wait in `changed`."""
+        self.serial += 1
+        self._changed.set()
+        self._changed = trio.Event()
+
+    async def changed(self) -> None:
+        """Wait until `serial` advances."""
+        await self._changed.wait()
 
     def behind(self, ino: int, block: int) -> Iterator[AwaitedBlock]:
         """Yield the awaited offline blocks that sort after (`ino`, `block`), in order of inode and block."""

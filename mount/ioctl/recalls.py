@@ -56,26 +56,21 @@ class RecallRelay:
         self._server = server
         self._pending = pending
         self._log = log
-        self._serial = 1
-        """Counter that advances whenever there may be a new waiter."""
-        self._changed = trio.Event()
-        """Event that is set, and then replaced, whenever `_serial` advances."""
         self._remote: list[WantedBlock] = []
         """Waiters on other nodes, as last fetched from the server."""
         self._failed: list[WantedBlock] = []
         """Failed recalls for other nodes that have not been reported to the server yet."""
-        waiters.on_wait = self._wake
 
     async def listen(self, serial: int) -> tuple[int, list[tuple[WantedBlock, Waits]]]:
         """Return a new serial number and all waiters.  If no waiter has arrived since `serial`, wait briefly first."""
         was_listening = self._has_listener()
         self.waiters.listened_at = trio.current_time()
         if not was_listening:
-            self._wake()
-        if serial == self._serial:
+            self.waiters.wake()
+        if serial == self.waiters.serial:
             with trio.move_on_after(LISTEN_TIMEOUT):
-                await self._changed.wait()
-        serial = self._serial  # a waiter that arrives from now on is not in this list
+                await self.waiters.changed()
+        serial = self.waiters.serial  # a waiter that arrives from now on is not in this list
         return serial, [*await self._local(), *((entry, Waits.REMOTE) for entry in self._remote)]
 
     def fail_remote(self, failure: WantedBlock) -> None:
@@ -115,13 +110,13 @@ class RecallRelay:
                 self._failed = []
                 self._remote = await self._exchange(Command.TAKE_NAMED_RECALLS, failed)
                 if self._remote:
-                    self._wake()
+                    self.waiters.wake()
             if before != (posted, self._remote):
                 busy_until = trio.current_time() + BUSY_FOR
             if posted or self._has_listener() or any(self.waiters):
                 await trio.sleep(BUSY_INTERVAL if trio.current_time() < busy_until else INTERVAL)
             else:
-                await self._changed.wait()
+                await self.waiters.changed()
 
     async def _exchange(self, command: Command, entries: Collection[WantedBlock]) -> list[WantedBlock]:
         with suppress(ScoutfsError, FormatError):  # the next round asks again
@@ -154,11 +149,6 @@ class RecallRelay:
 
     def _has_listener(self) -> bool:
         return trio.current_time() - self.waiters.listened_at < ABSENT_AFTER
-
-    def _wake(self) -> None:
-        self._serial += 1
-        self._changed.set()
-        self._changed = trio.Event()
 
 
 async def _name_programs(waiters: list[Waiter]) -> None:

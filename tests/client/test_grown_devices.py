@@ -35,7 +35,7 @@ def test_a_write_waits_for_the_rescan_and_holds_no_lock_while_waiting(world: Wor
         lambda: "rescan" in late.inside.call(lambda: late.inside.files.waiting_for), "the wait for a rescan"
     )
     steps.write(other, "other")
-    assert late.inside.call(late.inside.client.failing_for) > 0
+    assert late.inside.call(late.inside.files.failing_for) > 0
     late.adapter.rescan()
     writer.result()
     late.inside.call(late.inside.files.sync)

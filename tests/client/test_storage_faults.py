@@ -43,7 +43,7 @@ def test_a_commit_is_written_again_and_reported_as_stalled(world: World, path: s
     assert stalled_ms(host) >= 3000 * transactions.RETRY_PAUSE
     host.adapter.failing = set()
     sync.result()
-    assert host.inside.call(host.inside.client.failing_for) == 0
+    assert host.inside.call(host.inside.files.failing_for) == 0
     assert_kept(world)
 
 

@@ -144,8 +144,6 @@ class Client:
         self._connection: Connection | None = None
         self._server_rid: int | None = None
         """Rid of the node that runs the connected server."""
-        self.failing_for: Callable[[], float] = lambda: 0.0
-        """Function that returns for how many seconds a fault on this node has been causing writes to fail."""
         self.load_pages = PagedDocument(dict)
         """The report on this node's load, for the server."""
         self._requests = PendingRequests(self._session, self._wake, self._flush, self._aborted)
@@ -225,7 +223,7 @@ class Client:
     @property
     def stall(self) -> Stall:
         """Stall report for this node: how long its I/O has been hanging, and how long it has been failing."""
-        return Stall(self._volume.blocked_for, self.failing_for())
+        return Stall(self._volume.blocked_for, self.conversation.failing_for())
 
     @property
     def unreached_since(self) -> float | None:

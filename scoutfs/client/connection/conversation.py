@@ -23,5 +23,8 @@ class Conversation(Protocol):
         Raises FormatError if the response is invalid; the client then closes the connection.
         """
 
+    def failing_for(self) -> float:
+        """Return for how many seconds a fault on this node has been causing writes to fail."""
+
     def abandoned(self) -> None:
         """Handle a fence or a forced unmount, after which no more messages are sent or received."""

@@ -220,7 +220,6 @@ class VolumeClient:
         self.worker: BackgroundWorker | None = None
         """Background tasks, which are stopped before the node leaves."""
         client.conversation = self
-        client.failing_for = self._failing_for
 
     # -- state -----------------------------------------------------------------------------------------------------
 
@@ -414,7 +413,7 @@ class VolumeClient:
             self._too_small.pop(holder, None)
             self._locking.release_to(holder, kept)
 
-    def _failing_for(self) -> float:
+    def failing_for(self) -> float:
         """Return how many seconds a commit has been failing, or an operation has been waiting for a device rescan."""
         waits = (trio.current_time() - since for since, _ in self._too_small.values())
         return max([self.transactions.failing_for(), *waits])

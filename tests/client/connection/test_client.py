@@ -55,6 +55,9 @@ class NoLocks:
     def answered(self, response: Response) -> None:
         self.responses.append(response)
 
+    def failing_for(self) -> float:
+        return 0.0
+
     def abandoned(self) -> None:
         pass
 
