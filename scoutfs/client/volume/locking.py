@@ -21,7 +21,7 @@ from scoutfs.format.keys import Key, Zone
 from scoutfs.format.net import Command
 from scoutfs.format.parcels import ALLOWS_PARCEL
 from scoutfs.format.payloads import LockMode
-from scoutfs.locks.messages import LOCK_SIZE, LockMessage, may_read, may_write
+from scoutfs.locks.messages import LOCK_SIZE, LockMessage, may_read
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.log import Log
 from scoutfs.network.session import PeerRequest
@@ -165,11 +165,12 @@ class Locking:
         self.grants += 1
         self._count("lock_grant_response")
         now = trio.current_time()
-        self._tenures.granted(message.key, now)
         waited = now - self._asked.pop(message.key, now)
         if waited > SLOW_GRANT and may_read(message.new_mode):
             self.kernel.contended(message.key)
-        self._act(self.locks.granted(message))
+        actions = self.locks.granted(message)
+        self._tenures.granted(message.key, now, is_awaited=self.locks.in_use(message.key))
+        self._act(actions)
 
     def invalidate(self, request: PeerRequest, message: LockMessage) -> None:
         """Process an invalidation.  It is deferred while the lock's tenure lasts."""
@@ -249,6 +250,5 @@ class Locking:
             if not self._client.abandoned:
                 self._log(logging.ERROR, f"lock {Key.from_sort_bytes(downgrade.start)} cannot be released: {error}")
             return
-        if may_write(downgrade.old_mode):
-            self._tenures.released(trio.current_time() - begin)
+        self._tenures.released(downgrade.start, trio.current_time() - begin)
         self._act(self.locks.downgraded(downgrade.start), parcel)

@@ -1,7 +1,8 @@
 """Tenures, which limit how long a node keeps a lock that other nodes want (spec 05 §2.4).  Pure.
 
 Moving a lock is expensive: the old holder writes a record or commits, and the new holder reads what has changed.  A
-tenure is a multiple of the measured cost, so nodes that share files spend most of their time on useful work.
+tenure is a multiple of the measured cost, so nodes that share files spend most of their time on useful work.  Each lock
+has its own cost: a long commit for one must not delay the cheap moves of another.
 """
 
 from collections import OrderedDict
@@ -38,15 +39,33 @@ class _Tenure:
     end: time at which the tenure ends
     paused_at: time at which the lock was released early, or None if it was not
     is_busy: True if the node needed the lock again right after the last early release
+    is_awaited: True if an operation was waiting for the grant; otherwise the time until the first use is no cost
+    first_use: estimated seconds from a grant to the end of the first operation under it
+    release: estimated seconds needed to release the lock
     """
 
-    __slots__ = ("end", "granted", "is_busy", "paused_at")
+    __slots__ = ("end", "first_use", "granted", "is_awaited", "is_busy", "paused_at", "release")
 
     def __init__(self) -> None:
         self.granted: float | None = None
         self.paused_at: float | None = None
         self.end = 0.0
-        self.is_busy = False
+        self.is_busy = self.is_awaited = False
+        self.first_use = self.release = 0.0
+
+    @property
+    def cost(self) -> float:
+        """Estimated cost of moving the lock, in seconds."""
+        return self.first_use + self.release
+
+
+def _estimate(previous: float, took: float) -> float:
+    """Return the next estimate of a duration.
+
+    It only decays gradually, because a move that needed no commit says little about the next one.  The bound makes it
+    recover from a stall within a few moves.
+    """
+    return max(min(took, LONGEST), previous / 2)
 
 
 class Tenures:
@@ -58,24 +77,15 @@ class Tenures:
 
     def __init__(self) -> None:
         self._tenures: OrderedDict[bytes, _Tenure] = OrderedDict()
-        self._first_use = 0.0
-        """Estimated seconds from a grant to the end of the first operation under it."""
-        self._release = 0.0
-        """Estimated seconds needed to release a write lock."""
-
-    @property
-    def cost(self) -> float:
-        """Estimated cost of moving a lock, in seconds: one release plus the first use after a grant."""
-        return self._first_use + self._release
 
     def requested(self, start: bytes, now: float) -> None:
         """Record that this node has requested the lock named `start` from the server."""
         known = self._tenures.get(start)
         if known is not None and known.paused_at is not None:
-            known.is_busy = now - known.paused_at < self.cost / 2
+            known.is_busy = now - known.paused_at < known.cost / 2
             known.paused_at = None
 
-    def granted(self, start: bytes, now: float) -> None:
+    def granted(self, start: bytes, now: float, *, is_awaited: bool = True) -> None:
         """Record that the lock named `start` was granted."""
         tenure = self._tenures.get(start)
         if tenure is None:
@@ -85,23 +95,23 @@ class Tenures:
         else:
             self._tenures.move_to_end(start)
         tenure.granted = now
+        tenure.is_awaited = is_awaited
         tenure.end = now + LONGEST
 
     def used(self, start: bytes, now: float) -> None:
         """Record that an operation has finished using a lock.  The first use after a grant starts the tenure."""
         tenure = self._tenures.get(start)
         if tenure is not None and tenure.granted is not None:
-            self._first_use = max(now - tenure.granted, self._first_use / 2)
-            length = min(max(COSTS * self.cost, SHORTEST), LONGEST)
+            if tenure.is_awaited:
+                tenure.first_use = _estimate(tenure.first_use, now - tenure.granted)
+            length = min(max(COSTS * tenure.cost, SHORTEST), LONGEST)
             tenure.granted = None
             tenure.end = now + length
 
-    def released(self, took: float) -> None:
-        """Record how many seconds it took to release a write lock.
-
-        The estimate only decays gradually, because a release that needed no commit says little about the next one.
-        """
-        self._release = max(took, self._release / 2)
+    def released(self, start: bytes, took: float) -> None:
+        """Record how many seconds it took to release a lock."""
+        if (tenure := self._tenures.get(start)) is not None:
+            tenure.release = _estimate(tenure.release, took)
 
     def end(self, start: bytes) -> float:
         """Return the time at which a lock's tenure ends, or 0 if it is unknown."""
@@ -121,7 +131,7 @@ class Tenures:
         tenure = self._tenures.get(start)
         if tenure is None or not tenure.is_busy:
             return PAUSE
-        return min(max(self.cost, PAUSE), LONGEST_PAUSE)
+        return min(max(tenure.cost, PAUSE), LONGEST_PAUSE)
 
     def paused(self, start: bytes, now: float) -> None:
         """Record that a lock is released before its tenure ends."""

@@ -23,6 +23,21 @@ from tests.world.world import World, simulated
 LOCK = b"lock"
 
 
+def with_release(took: float) -> Tenures:
+    """Return tenures after a release of LOCK that took this long."""
+    tenures = Tenures()
+    tenures.granted(LOCK, -100.0)
+    tenures.released(LOCK, took)
+    return tenures
+
+
+def length(tenures: Tenures, start: bytes = LOCK) -> float:
+    """Return the length of a new tenure whose first use takes no time."""
+    tenures.granted(start, 0.0)
+    tenures.used(start, 0.0)
+    return tenures.end(start)
+
+
 def test_a_tenure_begins_when_the_first_use_ends() -> None:
     tenures = Tenures()
     assert tenures.end(LOCK) == 0
@@ -37,33 +52,52 @@ def test_a_tenure_begins_when_the_first_use_ends() -> None:
     assert tenures.end(LOCK) == 200.001 + SHORTEST
 
 
-@pytest.mark.parametrize(("first_use", "release", "length"), [(0.004, 0.006, 0.01 * COSTS), (0.04, 0.1, LONGEST)])
-def test_a_tenure_is_a_multiple_of_the_cost_of_a_hand_over(first_use: float, release: float, length: float) -> None:
-    tenures = Tenures()
-    tenures.released(release)
+@pytest.mark.parametrize(("first_use", "release", "expected"), [(0.004, 0.006, 0.01 * COSTS), (0.04, 0.1, LONGEST)])
+def test_a_tenure_is_a_multiple_of_the_cost_of_a_hand_over(first_use: float, release: float, expected: float) -> None:
+    tenures = with_release(release)
     tenures.granted(LOCK, 0.0)
     tenures.used(LOCK, first_use)
-    assert tenures.end(LOCK) == pytest.approx(first_use + length)
+    assert tenures.end(LOCK) == pytest.approx(first_use + expected)
 
 
 def test_releases_without_a_commit_shorten_the_next_tenures_slowly() -> None:
+    tenures = with_release(0.016)
+    tenures.released(LOCK, 0.0)
+    assert length(tenures) == 0.008 * COSTS
+    tenures.released(LOCK, 0.018)
+    assert length(tenures) == 0.018 * COSTS
+
+
+def test_a_stall_is_forgotten_within_a_few_moves() -> None:
+    tenures = with_release(60.0)
+    for _ in range(5):
+        tenures.released(LOCK, 0.0)
+    assert length(tenures) == SHORTEST
+
+
+def test_an_expensive_move_does_not_delay_other_locks() -> None:
+    tenures = with_release(0.1)
+    assert length(tenures, b"other") == SHORTEST
+    tenures.paused(b"other", 0.01)
+    tenures.requested(b"other", 0.02)
+    assert tenures.has_stopped(b"other")
+
+
+def test_the_time_until_a_lock_that_was_requested_ahead_is_used_is_no_cost() -> None:
     tenures = Tenures()
-    tenures.released(0.016)
-    tenures.released(0.0)
-    assert tenures.cost == 0.008
-    tenures.released(0.02)
-    assert tenures.cost == 0.02
+    tenures.granted(LOCK, 0.0, is_awaited=False)
+    tenures.used(LOCK, 10.0)
+    assert tenures.end(LOCK) == 10.0 + SHORTEST
 
 
 def test_pauses_are_longer_after_a_release_that_was_too_early() -> None:
-    tenures = Tenures()
-    tenures.released(0.02)
+    tenures = with_release(0.02)
     tenures.granted(LOCK, 0.0)
     assert tenures.pause(LOCK) == PAUSE
     tenures.paused(LOCK, 0.01)
     tenures.requested(LOCK, 0.012)
     assert tenures.pause(LOCK) == 0.02
-    tenures.released(1.0)
+    tenures.released(LOCK, 1.0)
     assert tenures.pause(LOCK) == LONGEST_PAUSE
     tenures.paused(LOCK, 5.0)
     tenures.requested(LOCK, 7.0)
@@ -71,8 +105,7 @@ def test_pauses_are_longer_after_a_release_that_was_too_early() -> None:
 
 
 def test_an_unused_lock_is_released_without_a_pause_until_that_proves_premature() -> None:
-    tenures = Tenures()
-    tenures.released(0.02)
+    tenures = with_release(0.02)
     tenures.granted(LOCK, 0.0)
     assert not tenures.has_stopped(LOCK), "the first use is still to come"
     tenures.used(LOCK, 0.001)
