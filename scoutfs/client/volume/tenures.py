@@ -16,6 +16,9 @@ LONGEST = 0.15
 COSTS = 8.0
 """Length of a tenure, as a multiple of the cost of a lock move."""
 
+FIRST_RELEASE = LONGEST / COSTS
+"""Assumed seconds for releasing a lock that has not moved yet.  That may take a commit, so its tenure is the longest."""
+
 PAUSE = 0.003
 """Idle time in seconds after which a revoked lock is released early, before its tenure ends.
 
@@ -51,7 +54,8 @@ class _Tenure:
         self.paused_at: float | None = None
         self.end = 0.0
         self.is_busy = self.is_awaited = False
-        self.first_use = self.release = 0.0
+        self.first_use = 0.0
+        self.release = FIRST_RELEASE
 
     @property
     def cost(self) -> float:

@@ -24,10 +24,11 @@ LOCK = b"lock"
 
 
 def with_release(took: float) -> Tenures:
-    """Return tenures after a release of LOCK that took this long."""
+    """Return tenures after many releases of LOCK that took this long."""
     tenures = Tenures()
     tenures.granted(LOCK, -100.0)
-    tenures.released(LOCK, took)
+    for _ in range(20):
+        tenures.released(LOCK, took)
     return tenures
 
 
@@ -39,8 +40,8 @@ def length(tenures: Tenures, start: bytes = LOCK) -> float:
 
 
 def test_a_tenure_begins_when_the_first_use_ends() -> None:
-    tenures = Tenures()
-    assert tenures.end(LOCK) == 0
+    assert Tenures().end(LOCK) == 0
+    tenures = with_release(0.001)
     tenures.granted(LOCK, 100.0)
     assert tenures.end(LOCK) == 100.0 + LONGEST, "as long as no operation has ended"
     tenures.used(LOCK, 100.001)
@@ -76,15 +77,21 @@ def test_a_stall_is_forgotten_within_a_few_moves() -> None:
 
 
 def test_an_expensive_move_does_not_delay_other_locks() -> None:
-    tenures = with_release(0.1)
-    assert length(tenures, b"other") == SHORTEST
-    tenures.paused(b"other", 0.01)
-    tenures.requested(b"other", 0.02)
-    assert tenures.has_stopped(b"other")
+    tenures = with_release(0.001)
+    tenures.granted(b"other", 0.0)
+    tenures.released(b"other", 0.1)
+    assert length(tenures) == SHORTEST
+    tenures.paused(LOCK, 0.01)
+    tenures.requested(LOCK, 0.02)
+    assert tenures.has_stopped(LOCK)
+
+
+def test_a_lock_that_has_not_moved_yet_gets_the_longest_tenure() -> None:
+    assert length(Tenures()) == LONGEST
 
 
 def test_the_time_until_a_lock_that_was_requested_ahead_is_used_is_no_cost() -> None:
-    tenures = Tenures()
+    tenures = with_release(0.001)
     tenures.granted(LOCK, 0.0, is_awaited=False)
     tenures.used(LOCK, 10.0)
     assert tenures.end(LOCK) == 10.0 + SHORTEST
