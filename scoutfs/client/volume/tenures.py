@@ -17,7 +17,7 @@ COSTS = 8.0
 """Length of a tenure, as a multiple of the cost of a lock move."""
 
 FIRST_RELEASE = LONGEST / COSTS
-"""Assumed seconds for releasing a lock that has not moved yet.  That may take a commit, so its tenure is the longest."""
+"""Assumed seconds for the first release of a lock.  That may take a commit, so its tenure is the longest."""
 
 PAUSE = 0.003
 """Idle time in seconds after which a revoked lock is released early, before its tenure ends.
