@@ -4,11 +4,13 @@ import errno
 import json
 import math
 import stat
+from unittest import mock
 
 import pytest
 import trio
 
 from scoutfs.client.connection.renewals import NodeEnded
+from scoutfs.client.volume import mutex, volume_client
 from scoutfs.client.volume.retry import call, settled
 from scoutfs.files.attributes import NewAttributes, set_attributes
 from scoutfs.files.caller import ROOT
@@ -129,6 +131,21 @@ def test_queries_finish_with_a_cache_of_one_block(world: World, mode: str) -> No
             assert [inode.ino for inode in await node.all_inodes()] == node.inos
 
     node.inside.call(read_all)
+
+
+@pytest.fixture
+def no_fetches(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Treat each missing block like those of a query that has used up its fetches."""
+    monkeypatch.setattr(volume_client, "FETCHES_MAX", 0)
+
+
+@pytest.mark.usefixtures("no_fetches")
+@simulated
+def test_only_the_reads_of_a_handler_run_in_a_thread(world: World) -> None:
+    node = ColdNode(world, "handler")
+    with mock.patch.object(mutex, "run_in_thread", wraps=mutex.run_in_thread) as in_thread:
+        assert [inode.ino for inode in node.inside.call(node.all_inodes)] == node.inos
+    assert {each.args[0].__name__ for each in in_thread.call_args_list} == {"pin"}
 
 
 @KINDS

@@ -51,11 +51,17 @@ def test_the_wait_for_one_lock_holds_no_other(world: World) -> None:
 def test_a_handler_that_keeps_losing_one_of_its_locks_takes_both(world: World) -> None:
     reader, one, other, ino = three_nodes(world)
     take = reader.files.take
+    tasks = set()
+
+    def handler() -> tuple[int, int]:
+        tasks.add(trio.lowlevel.current_task())
+        return read_both(reader, ino)
 
     async def take_slowly(holder, request) -> None:
         """Give the other nodes time to take back any lock that the reader is not holding."""
         await take(holder, request)
-        await trio.sleep(1)
+        if trio.lowlevel.current_task() in tasks:  # or background work would hold the other lock for it
+            await trio.sleep(1)
 
     async def keep_changing(node: Operations, changed: int) -> None:
         while not reading.has_ended:
@@ -64,7 +70,7 @@ def test_a_handler_that_keeps_losing_one_of_its_locks_takes_both(world: World) -
 
     one.run(set_attributes, ROOT_INO, NewAttributes(mode=0o755), ROOT)
     reader.files.take = take_slowly
-    reading = reader.inside.start(handle, read_both, reader, ino)
+    reading = reader.inside.start(handle, handler)
     one.inside.start(keep_changing, one, ROOT_INO)
     other.inside.start(keep_changing, other, ino)
     world.sleep(20)
