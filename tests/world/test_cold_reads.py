@@ -134,12 +134,12 @@ def test_queries_finish_with_a_cache_of_one_block(world: World, mode: str) -> No
 
 
 @pytest.fixture
-def no_fetches(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Treat each missing block like those of a query that has used up its fetches."""
-    monkeypatch.setattr(volume_client, "FETCHES_MAX", 0)
+def one_fetch(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a query use up its fetches with its first missing block."""
+    monkeypatch.setattr(volume_client, "FETCHES_MAX", 1)
 
 
-@pytest.mark.usefixtures("no_fetches")
+@pytest.mark.usefixtures("one_fetch")
 @simulated
 def test_only_the_reads_of_a_handler_run_in_a_thread(world: World) -> None:
     node = ColdNode(world, "handler")
