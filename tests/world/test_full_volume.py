@@ -13,8 +13,8 @@ from scoutfs.archive.jobs.queue_releaser import LONG_WAIT
 from scoutfs.client.volume import space_requests
 from scoutfs.format.net import EXTENSIONS, GreetingFlag
 from scoutfs.mount.handlers.allocating import Allocating
-from scoutfs.mount.handlers.backed_pages import BackedPages
 from scoutfs.mount.handlers.space_waits import SpaceWaits
+from scoutfs.mount.kernel_cache.notifier import Notifier
 from scoutfs.server import service as server
 from tests.mount.requests import Failed
 from tests.world.commands import ArchiveService, are_offline, init_archive, run_command, start_command
@@ -178,7 +178,7 @@ def test_a_failed_fallocate_leaves_the_blocks_that_another_host_counts_on(world:
     """The parameter says how far the failing call has come when the other one sends its notice."""
     first, second = world.start(1, 1, data_blocks=VOLUME // 4096)
     first.run(preallocate, "old", 4 * MIB)
-    paused, resumed = [], []
+    paused, resumed, wait = [], [], SpaceWaits.wait
 
     def pause_before(cls: type, name: str, is_over: Callable[[], object]) -> None:
         method = getattr(cls, name)
@@ -192,15 +192,21 @@ def test_a_failed_fallocate_leaves_the_blocks_that_another_host_counts_on(world:
 
         setattr(cls, name, later)
 
-    pause_before(*((BackedPages, "end") if stage == "giving_back" else (SpaceWaits, "wait")), lambda: resumed)
+    if stage == "giving_back":  # an interrupted call fails without the lock
+        SpaceWaits.wait = mock.AsyncMock(side_effect=OSError(errno.EINTR, "interrupted"))
+    pause_before(SpaceWaits, "wait", lambda: resumed)
     failing = first.start(preallocate, "image", 10 * MIB)
     world.wait_until(lambda: paused, "the lack of space")
-    if stage == "given_back":
-        pause_before(Allocating, "_secure", lambda: resumed.append(True) or failing.has_ended)
+    if stage != "waiting":
+        # While the other host holds the lock for its notice, the failed call cannot free its blocks yet.
+        step = (Notifier, "tell") if stage == "giving_back" else (Allocating, "_secure")
+        pause_before(*step, lambda: resumed.append(True) or failing.has_ended)
     second.run(preallocate, "image", 2 * MIB)
     resumed.append(True)
     with pytest.raises(Failed):
         failing.result()
+    SpaceWaits.wait = wait
+    world.sleep(1)
     first.run(preallocate, "new", 4 * MIB)
     with pytest.raises(Failed):
         first.run(preallocate, "more", 3 * MIB)

@@ -8,11 +8,13 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
+import trio
 
 from scoutfs.client.connection.discovery import has_left
 from scoutfs.client.node_lifecycle import Step
 from scoutfs.format.mark import Mark
 from scoutfs.host.event_loop import StallMeter
+from scoutfs.mount.cluster.membership import Membership
 from scoutfs.mount.host.daemonize import ExitCode
 from scoutfs.storage.confirmations import confirm
 from scoutfs.storage.creation import NewVolume
@@ -70,11 +72,19 @@ def test_frozen_leader_is_replaced_and_rejoins_as_a_member(world: World) -> None
 def test_the_status_of_a_member_answers_throughout_its_rejoin(world: World) -> None:
     host = world.start(3)[1]
     slot = host.control("quorum/status").splitlines()[0]
+    wanted_slot = Membership._wanted_slot
+
+    async def slowly(membership: Membership) -> int | None:
+        """Keep the new node without a member for long enough that the loop below meets that state."""
+        await trio.sleep(0.2)
+        return await wanted_slot(membership)
+
     rid = fence(world, host)
-    while host.rid == rid or "last_recv" not in host.control("quorum/status"):
-        lines = host.control("quorum/status").splitlines()
-        assert (lines[:1], lines[4:5], host.control("quorum/is_leader")) == ([slot], ["role 0 (follower)"], "0")
-        world.sleep(0.05 if host.rid == rid else 0.004)
+    with mock.patch.object(Membership, "_wanted_slot", slowly):
+        while host.rid == rid or "last_recv" not in host.control("quorum/status"):
+            lines = host.control("quorum/status").splitlines()
+            assert (lines[:1], lines[4:5], host.control("quorum/is_leader")) == ([slot], ["role 0 (follower)"], "0")
+            world.sleep(0.05 if host.rid == rid else 0.004)
 
 
 @simulated
