@@ -205,8 +205,9 @@ def test_a_failed_fallocate_leaves_the_blocks_that_another_host_counts_on(world:
     resumed.append(True)
     with pytest.raises(Failed):
         failing.result()
-    SpaceWaits.wait = wait
-    world.sleep(1)
+    if stage == "giving_back":  # only this call has had to answer before its blocks were free
+        SpaceWaits.wait = wait
+        world.sleep(1)
     first.run(preallocate, "new", 4 * MIB)
     with pytest.raises(Failed):
         first.run(preallocate, "more", 3 * MIB)
