@@ -8,12 +8,14 @@ class ExtentTable:
     inode: the file's current inode
     generation: that of the cluster lock under which the table is right; None once it is withdrawn
     serial: a number whose change voids the reads in flight
+    overwritten_in: the `Transaction.period` of an overwrite, if that was the last change of the inode
     count: number of runs, which are extents and holes
     """
 
     inode: InodeItem
     generation: int | None
     serial: int
+    overwritten_in: object
     count: int
 
     def __init__(self, inode: InodeItem, generation: int) -> None: ...

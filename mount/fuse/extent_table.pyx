@@ -19,7 +19,7 @@ cdef struct Run:
 
 @cython.final
 cdef class ExtentTable:
-    cdef public object inode, generation, serial
+    cdef public object inode, generation, serial, overwritten_in
     cdef readonly Py_ssize_t count
     cdef void* _root
 

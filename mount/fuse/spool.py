@@ -91,7 +91,8 @@ class Spool:
     def admit(self, request: Request, data: Buffer) -> Buffer | Spooled:
         """Return the data of a new WRITE, or its stand-in.  Pass the result to `release` after the reply."""
         length = len(data)
-        self._trim_heap(length)
+        if self._memory < AMPLE:
+            self._trim_heap(length)
         of_user = self._by_user.get(request.uid, 0) + length
         if self._total + length > BUDGET and of_user > RESERVE and length:
             try:
@@ -111,22 +112,23 @@ class Spool:
 
     def release(self, request: Request, data: Buffer | Spooled) -> None:
         """Record that a WRITE was answered."""
-        self._trim_heap(len(data))
+        length = len(data)
+        if self._memory < AMPLE:
+            self._trim_heap(length)
         if isinstance(data, Spooled):
             data.free()
             return
-        self._total -= len(data)
-        rest = self._by_user.pop(request.uid, 0) - len(data)
+        self._total -= length
+        rest = self._by_user.pop(request.uid, 0) - length
         if rest:
             self._by_user[request.uid] = rest
 
     def _trim_heap(self, length: int) -> None:
         # The gaps between the buffers of writes grow to several budgets.  Returning them costs page faults later.
-        if self._memory < AMPLE:
-            self._untrimmed += length
-            if self._untrimmed >= BUDGET:
-                self._untrimmed = 0
-                self._return_freed_memory()
+        self._untrimmed += length
+        if self._untrimmed >= BUDGET:
+            self._untrimmed = 0
+            self._return_freed_memory()
 
     def _store(self, data: Buffer) -> Spooled:
         if self._file is None or self._file.is_closed:

@@ -12,6 +12,7 @@ The modules:
     open_file                    reads and writes of an open file
     extent_tables                the extents that the lane gets for small direct reads
     write, allocating, zeroing   WRITE and FALLOCATE
+    overwrites                   direct overwrites that need no change of the inode
     write_order                  the appends that wait for earlier direct writes
     runner                       operations that may first have to finish a truncate or wait for data
     backed_pages                 block loans for mapped pages

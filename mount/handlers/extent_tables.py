@@ -65,6 +65,13 @@ class ExtentTables:
         except trio.WouldBlock, ScoutfsError:  # the ordinary path waits, or reports the error
             return None
 
+    def covering(self, ino: int, start: int, end: int) -> ExtentTable | None:
+        """Return a file's current table, with the blocks [start, end); None if that needs a wait."""
+        table = self.published.get(ino)
+        if table is None or table.generation != self.generation(ino) or table.pieces(start, end) is None:
+            return self.publish(ino, start, end)
+        return table
+
     def served(self, file: ServedFile, table: ExtentTable) -> None:
         """Record a read that the lane is about to answer."""
         # A lock that seems idle is given up before its tenure ends, or is returned to the server.
@@ -125,6 +132,7 @@ class ExtentTables:
         # The size comes last, or the lane could read a hole where data has been appended.
         for table, inode in inodes:
             table.inode = inode
+            table.overwritten_in = None
 
     def _replace(self, table: ExtentTable, removed: list[range], added: list[DataExtent]) -> None:
         """Replace extents.  Blocks that are only split or merged never look like a hole, and their reads count."""

@@ -68,7 +68,7 @@ class ReadWriteOpenFile:
         self._is_full = False
         """True if the last attempt to borrow blocks was refused for lack of space or quota."""
         self._known: tuple[bytes, int] | None = None
-        """Validity key of the cached `_inode` and `_extents`: the raw inode item and the file's `CachedInode.moves`.
+        """Validity key of the cached `_inode` and `_extents`: the raw inode item and `CachedInode.data_changes`.
 
         The cached values are discarded when either part changes.
         """
@@ -245,16 +245,16 @@ class ReadWriteOpenFile:
     ) -> tuple[list[Piece], int, FileView | None]:
         """Map a byte range to disk: return its pieces, its length up to EOF, and a view for the prefetcher (or None).
 
-        The cached extents stay valid as long as the inode item is unchanged and this node has moved no blocks.  A move
-        can leave the item unchanged, but only within one transaction of this node.  Prefetched data also requires the
-        same grant of the lock, because another node may have overwritten blocks and died before its commit.
+        The cached extents stay valid as long as the inode item is unchanged and this node has changed no data.  A move
+        or an overwrite can leave the item unchanged, but only within one transaction of this node.  Prefetched data
+        also requires the same grant of the lock: another node may have overwritten blocks and died before its commit.
         """
         is_mappable = pages and self.kernel.fills(offset, offset + size)
         value = items.lookup(fs_key(self.ino, FsType.INODE))
         if value is None:
             raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
         client = self._runner.client
-        known = value, self._cache.known(self.ino).moves
+        known = value, self._cache.known(self.ino).data_changes
         if known != self._known:
             self._inode = decode_inode(self.ino, value, client.fmt_vers)
             self._known = known

@@ -23,6 +23,7 @@ from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.callers.credentials import writer
 from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.fuse.spool import Spooled
+from scoutfs.mount.handlers.overwrites import allow_repeats, repeat
 from scoutfs.mount.handlers.runner import Executor, OperationRunner
 from scoutfs.mount.handlers.staging_waiters import KernelLocks, Waits
 from scoutfs.mount.kernel_cache.handles import whole_blocks
@@ -65,6 +66,10 @@ class Write:
         self._appends = request.flags & O_APPEND != 0
         self._skips_holes = False
         """True while a write-back that ran out of space retries only the pages that already have blocks."""
+        self._may_repeat = self._kernel.is_direct and not self._appends and not (offset | self._length) % BLOCK_SIZE
+        """True if the write is of the kind that `overwrites` serves."""
+        self._has_overwritten = False
+        """True once an operation has stored such a write in blocks that already had data, and changed the inode."""
         self._done = 0
         """Number of bytes that completed attempts have written."""
 
@@ -150,6 +155,8 @@ class Write:
             old_size, actual_offset, _ = client.try_run(self._write_all)
         except (trio.WouldBlock, _NoRoom, ScoutfsError, OSError):
             return False  # even after an error, because the kernel may have the data in its pages
+        if self._has_overwritten:
+            allow_repeats(client, self._runner.tables, self._ino, self._offset, self._length)
         self._written(old_size, 0, actual_offset, self._length)
         self._done = self._length
         return True
@@ -238,11 +245,14 @@ class Write:
 
         if_short: exception to raise, so that nothing is written, if that is not all
         """
-        size = batch.open(self._ino).size
+        inode = batch.open(self._ino)
+        size = inode.size
         at = size if self._appends else offset
         space = self._runner.client.space
         if self._request.pages:
             length = self._store_pages(batch, offset, data, size)
+        elif self._may_repeat and repeat(batch, self._runner.tables, inode, offset, data):
+            length = len(data)
         elif offset == self._offset and space.is_rationed:
             # Only the start of a write waits for a grant, so that no other node's append lands in the middle of it.
             with space.limiting(batch.space, self._ino):
@@ -256,7 +266,11 @@ class Write:
         return size, at, length
 
     def _store(self, batch: WriteBatch, offset: int, data: Buffer) -> int:
-        return write(batch, self._ino, offset, data, writer(self._request), self._runner.preallocation()).length
+        inode = batch.open(self._ino)
+        before = inode.size, inode.online_blocks
+        length = write(batch, self._ino, offset, data, writer(self._request), self._runner.preallocation()).length
+        self._has_overwritten = self._may_repeat and before == (inode.size, inode.online_blocks)
+        return length
 
     def _store_pages(self, batch: WriteBatch, offset: int, data: Buffer, size: int) -> int:
         """Write back dirty pages of a file of `size` bytes, and return the number of bytes done.

@@ -26,7 +26,7 @@ cdef class Pages:
 @cython.final
 cdef class CachedInode:
     cdef public long long lookups
-    cdef public unsigned long long listed_in, shared, moves
+    cdef public unsigned long long listed_in, shared, data_changes
     cdef public bint unlinked, may_be_deleted, kept, has_acls, proved, set_ids, has_lock_moved, has_old_birth_time
     cdef readonly int opens, mappable_handles, writers, cached_writers, flushers
     cdef long long _first_size

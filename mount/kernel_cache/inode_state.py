@@ -45,7 +45,7 @@ class CachedInode:
     writers, cached_writers, mappable_handles: number of handles with `CHANGES`, `CACHES` and `MAPS`, respectively
     flushers: number of handles for which the kernel sends a FLUSH at each close(2)
     latest: the inode as of its most recent open; None while the file is closed
-    moves: number of times that blocks were moved to or from the file, which may leave the inode item unchanged
+    data_changes: number of writes and of moves of blocks, both of which may leave the inode item unchanged
     birth_time: the birth time that the kernel may have cached, in nanoseconds; None if it has never requested one
     has_old_birth_time: the inode in the last reply had another one
     """
@@ -66,7 +66,7 @@ class CachedInode:
         self.cached_writers = 0
         self.mappable_handles = 0
         self.flushers = 0
-        self.moves = 0
+        self.data_changes = 0
         self.birth_time: int | None = None
         self.has_old_birth_time = False
         # Time of the first read after the change of the file at `_read_ctime`.

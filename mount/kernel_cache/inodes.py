@@ -269,7 +269,7 @@ class KernelInodeCache:
         """Record that blocks were moved to or from a file, so that its open handles read the extents again."""
         found = self._inodes.get(ino)
         if found is not None and found.opens:
-            found.moves += 1
+            found.data_changes += 1
 
     def changed(self, ino: int) -> None:
         """Invalidate the attributes of an inode after a change that the kernel does not know about."""

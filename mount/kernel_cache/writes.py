@@ -128,6 +128,7 @@ class KernelWrite:
     def written(self, old_size: int, done: int, actual_offset: int, length: int) -> None:
         """Record that an operation has written `length` bytes at `actual_offset`, after `done` bytes of the data."""
         self._cache.written(self._ino)
+        self._found.data_changes += 1
         if not self.is_direct and length == self._length:
             self._add_pages()
         if self._request.pages:

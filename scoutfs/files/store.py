@@ -227,6 +227,9 @@ class Transaction(Protocol):
     inodes: int
     """Net number of inodes created in this transaction (created minus deleted)."""
 
+    period: object
+    """Token for the changes since the last commit or record of the intent log, which the next one makes durable."""
+
     def may_overwrite(self, inode: InodeItem) -> bool:
         """Return True if a file may be overwritten in place, because no crash leaves its data version closed.
 

@@ -3,8 +3,7 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from scoutfs.files.inode import BLOCK_SIZE
@@ -14,6 +13,7 @@ class Run:
     """Consecutive blocks from `start` (inclusive) to `end` (exclusive) that all come from the same write.  Immutable.
 
     contents: buffer of that write, which begins with block number `first`
+    buffer, buffer_blocks: the object that `contents` keeps in memory, and its size
     """
 
     def __init__(self, start: int, end: int, first: int, contents: memoryview) -> None:
@@ -21,10 +21,14 @@ class Run:
         self.end = end
         self.first = first
         self.contents = contents
+        self.buffer = contents.obj
+        self.buffer_blocks = _blocks_in(self.buffer)
 
     @property
     def data(self) -> memoryview:
         """Contents of these blocks."""
+        if self.end - self.start == self.buffer_blocks:
+            return self.contents
         return self.contents[(self.start - self.first) * BLOCK_SIZE : (self.end - self.first) * BLOCK_SIZE]
 
     def part(self, start: int, end: int) -> Run:
@@ -32,6 +36,10 @@ class Run:
         if start <= self.start and self.end <= end:
             return self
         return Run(max(start, self.start), min(end, self.end), self.first, self.contents)
+
+
+Extents = list[list[Run]]
+"""Blocks of one transfer: a list of extents, each made up of adjacent runs."""
 
 
 class BlockRuns:
@@ -43,9 +51,7 @@ class BlockRuns:
         self.held = 0
         """Size in blocks of the buffers that the runs keep in memory.  A run of one block may hold a large buffer."""
         self._users: dict[int, int] = {}
-        """Number of runs that use each buffer, by the buffer's `id`."""
-        self._starts: list[int] = []
-        """First block number of each run in `_runs`, for binary search."""
+        """Number of runs that use each buffer of more than one block, by the buffer's `id`."""
         self._runs: list[Run] = []
 
     def __iter__(self) -> Iterator[Run]:
@@ -55,9 +61,10 @@ class BlockRuns:
         """Insert a run, replacing any blocks that it overlaps."""
         index = len(self._runs)
         if index and self._last().end > run.start:  # most writes get the next free blocks
-            self.cut(run.start, run.end)
-            index = bisect_left(self._starts, run.start)
-        self._starts.insert(index, run.start)
+            index, stop = self._span(run.start, run.end)
+            if index < stop:
+                self.cut(run.start, run.end)
+                index, stop = self._span(run.start, run.end)
         self._runs.insert(index, run)
         self.count += run.end - run.start
         self._hold(run)
@@ -84,7 +91,6 @@ class BlockRuns:
                 kept.append(run.part(end, run.end))
             removed.append(run.part(start, end))
         self._runs[index:stop] = kept
-        self._starts[index:stop] = [run.start for run in kept]
         for run in kept:
             self._hold(run)
         for run in old:
@@ -93,11 +99,15 @@ class BlockRuns:
             self.count -= run.end - run.start
         return removed
 
-    def take(self, written: Run) -> list[Run]:
-        """Remove and return those blocks of a run that still have its contents."""
-        same = [run for run in self.find(written.start, written.end) if run.contents is written.contents]
-        for run in same:
-            self.cut(run.start, run.end)
+    def take(self, written: Extents) -> list[Run]:
+        """Remove and return those blocks of a transfer that still have its contents."""
+        same = []
+        for runs in written:
+            for old in runs:
+                for run in self.find(old.start, old.end):
+                    if run.contents is old.contents:
+                        self.cut(run.start, run.end)
+                        same.append(run)
         return same
 
     def find(self, start: int, end: int) -> list[Run]:
@@ -109,27 +119,64 @@ class BlockRuns:
         return self._runs[-1]
 
     def _hold(self, run: Run) -> None:
-        buffer = run.contents.obj
-        users = self._users.get(id(buffer), 0)
-        self._users[id(buffer)] = users + 1
+        users = 0
+        if run.buffer_blocks > 1:
+            users = self._users.get(id(run.buffer), 0)
+            self._users[id(run.buffer)] = users + 1
         if not users:
-            self.held += _blocks_in(buffer)
+            self.held += run.buffer_blocks
 
     def _release(self, run: Run) -> None:
-        buffer = run.contents.obj
-        users = self._users.pop(id(buffer)) - 1
+        users = self._users.pop(id(run.buffer)) - 1 if run.buffer_blocks > 1 else 0
         if users:
-            self._users[id(buffer)] = users
+            self._users[id(run.buffer)] = users
         else:
-            self.held -= _blocks_in(buffer)
+            self.held -= run.buffer_blocks
 
     def _span(self, start: int, end: int) -> tuple[int, int]:
         """Return the start and stop indexes of the runs that overlap the block range [start, end)."""
-        index = bisect_right(self._starts, start)
-        if index:
-            run = self._runs[index - 1]
-            index -= run.end > start
-        return index, bisect_left(self._starts, end, index)
+        # `bisect` would compare Python integers, and take ten times as long.
+        index, stop = 0, len(self._runs)
+        while index < stop:
+            middle = (index + stop) // 2
+            run = self._runs[middle]
+            if run.end <= start:
+                index = middle + 1
+            else:
+                stop = middle
+        while stop < len(self._runs):
+            run = self._runs[stop]
+            if run.start >= end:
+                break
+            stop += 1
+        return index, stop
+
+
+def in_transfers(runs: Iterable[Run], blocks_max: int, extents_max: int) -> list[Extents]:
+    """Group sorted runs into transfers with limited numbers of blocks and of extents."""
+    transfers: list[Extents] = []
+    extents: Extents = []
+    room = 0
+    end = -1
+    for run in runs:
+        start = run.start
+        while start < run.end:
+            if not room or (len(extents) == extents_max and start != end):
+                extents = []
+                transfers.append(extents)
+                room = blocks_max
+            if not extents or start != end:
+                extents.append([])
+            end = min(run.end, start + room)
+            extents[-1].append(run.part(start, end))
+            room -= end - start
+            start = end
+    return transfers
+
+
+def parts_of(extents: Extents) -> list[tuple[int, list[memoryview]]]:
+    """Return the device offset in bytes, and the buffers, of each extent."""
+    return [(runs[0].start * BLOCK_SIZE, [run.data for run in runs]) for runs in extents]
 
 
 def _blocks_in(buffer: Any) -> int:

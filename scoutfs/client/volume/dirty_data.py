@@ -2,13 +2,13 @@
 
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import chain, islice
+from itertools import islice
 
 import trio
 
-from scoutfs.client.volume.block_runs import BlockRuns, Run
+from scoutfs.client.volume.block_runs import BlockRuns, Extents, Run, in_transfers, parts_of
 from scoutfs.client.volume.recent_blocks import RecentBlocks
 from scoutfs.files.data.extent_map import Piece, spans_of
 from scoutfs.files.inode import BLOCK_SIZE
@@ -32,9 +32,6 @@ DURABLE_MAX = 64
 
 FREED_MAX = 4096
 """Number of recently freed block ranges that are remembered in order to validate concurrent reads."""
-
-_Extents = list[list[Run]]
-"""Blocks of one transfer: a list of extents, each made up of adjacent runs."""
 
 
 class DirtyData:
@@ -269,7 +266,7 @@ class DirtyData:
             async with self._writing:
                 extents = self._for_durable_write()
                 if extents is not None:
-                    await self._transfers.write(_parts(extents), durable=True)
+                    await self._transfers.write(parts_of(extents), durable=True)
                     self._made_durable(extents)
                     return True
                 await self._write_all(self._dirty_transfers())
@@ -288,7 +285,7 @@ class DirtyData:
         if extents is None:
             return None
         report_end = partial(self._durable_write_ended, extents)
-        self._durable_write = self._transfers.start_durable_write(_parts(extents), report_end)
+        self._durable_write = self._transfers.start_durable_write(parts_of(extents), report_end)
         self._write_permit.acquire_nowait()
         return self._durable_write
 
@@ -304,24 +301,24 @@ class DirtyData:
                 async with self._writing:
                     pass
 
-    def _for_durable_write(self) -> _Extents | None:
+    def _for_durable_write(self) -> Extents | None:
         """Return all dirty blocks if one durable write of them leaves nothing else to make stable, otherwise None."""
         with self._changing:
             if self.unflushed_count or self.count > DURABLE_MAX:
                 return None
             runs = list(self._dirty)
-        transfers = list(_transfers(runs))
+        transfers = in_transfers(runs, WRITE_MAX, EXTENTS_MAX)
         return transfers[0] if len(transfers) == 1 else None
 
-    def _durable_write_ended(self, extents: _Extents, has_succeeded: bool) -> None:
+    def _durable_write_ended(self, extents: Extents, has_succeeded: bool) -> None:
         if has_succeeded:
             self._made_durable(extents)
         self._durable_write = None
         self._write_permit.release()
 
-    def _made_durable(self, extents: _Extents) -> None:
+    def _made_durable(self, extents: Extents) -> None:
         with self._changing:
-            self._take_written(extents)
+            self._dirty.take(extents)
 
     def _forget_written(self) -> None:
         """Drop all written blocks from memory.  The caller holds `_changing`."""
@@ -329,17 +326,17 @@ class DirtyData:
         self._in_flush = BlockRuns()
         self._failures = None
 
-    def _write_blocking(self, extents: _Extents) -> None:
+    def _write_blocking(self, extents: Extents) -> None:
         failures = self._device.health.failed_flushes
-        self._transfers.write_blocking(_parts(extents))
+        self._transfers.write_blocking(parts_of(extents))
         self._written(extents, failures)
 
-    def _dirty_transfers(self) -> deque[_Extents]:
+    def _dirty_transfers(self) -> deque[Extents]:
         with self._changing:
             runs = list(self._dirty)
-        return deque(_transfers(runs))
+        return deque(in_transfers(runs, WRITE_MAX, EXTENTS_MAX))
 
-    async def _write_all(self, transfers: deque[_Extents]) -> None:
+    async def _write_all(self, transfers: deque[Extents]) -> None:
         errors: list[DeviceError] = []
 
         async def write() -> None:
@@ -347,7 +344,7 @@ class DirtyData:
                 while transfers and not errors:
                     extents = transfers.popleft()
                     failures = self._device.health.failed_flushes
-                    await self._transfers.write(_parts(extents))
+                    await self._transfers.write(parts_of(extents))
                     self._written(extents, failures)
             except DeviceError as error:
                 errors.append(error)
@@ -361,22 +358,15 @@ class DirtyData:
         finally:
             errors.clear()  # their tracebacks lead back to this list, and such a cycle would keep the buffers in memory
 
-    def _written(self, extents: _Extents, failures: int) -> None:
-        """Record that blocks were written to the device.
+    def _written(self, extents: Extents, failures: int) -> None:
+        """Record that blocks were written to the device.  Those that were overwritten meanwhile stay dirty.
 
         failures: value of `Health.failed_flushes` before the write
         """
         with self._changing:
             self._failures = failures if self._failures is None else min(failures, self._failures)
-            for run in self._take_written(extents):
+            for run in self._dirty.take(extents):
                 self._unflushed.put(run)
-
-    def _take_written(self, extents: _Extents) -> list[Run]:
-        """Remove the blocks of a completed write from the dirty ones, and return them.  The caller holds `_changing`.
-
-        Blocks that were overwritten while the write was in flight stay dirty; freed ones are already gone.
-        """
-        return [each for run in chain.from_iterable(extents) for each in self._dirty.take(run)]
 
     def _flush(self) -> None:
         with self._changing:
@@ -415,33 +405,6 @@ class DirtyData:
                                 size += (run.end - run.start) * BLOCK_SIZE
                 blocks_before += length
         return found, size
-
-
-def _transfers(runs: Sequence[Run]) -> Iterator[_Extents]:
-    """Group sorted runs into transfers of at most WRITE_MAX blocks and EXTENTS_MAX extents."""
-    extents: _Extents = []
-    room = WRITE_MAX
-    for run in runs:
-        start = run.start
-        while start < run.end:
-            continues = bool(extents) and extents[-1][-1].end == start
-            if not room or (len(extents) == EXTENTS_MAX and not continues):
-                yield extents
-                extents = []
-                room = WRITE_MAX
-                continues = False
-            if not continues:
-                extents.append([])
-            end = min(run.end, start + room)
-            extents[-1].append(run.part(start, end))
-            room -= end - start
-            start = end
-    if extents:
-        yield extents
-
-
-def _parts(extents: _Extents) -> list[tuple[int, Sequence[Buffer]]]:
-    return [(runs[0].start * BLOCK_SIZE, [run.data for run in runs]) for runs in extents]
 
 
 def _copy(newer: Sequence[tuple[int, memoryview]], buffer: memoryview) -> None:

@@ -112,6 +112,7 @@ class NodeTransaction:
         self.inodes = 0
         """Number of inodes that this transaction has created, minus the number that it has deleted."""
         self.may_overwrite = may_overwrite
+        self.period = object()
         self._entries: list[SearchEntry] = []
         """Search entries that have not been appended to the srch log yet."""
         self._logged_entries = 0
@@ -143,6 +144,7 @@ class NodeTransaction:
         """
         if self.space.withholds_space:
             return None
+        self.period = object()
         items = cache.take_unlogged(items_max)
         if items is None:
             return None
