@@ -52,10 +52,13 @@ def test_later_readers_get_the_parcel_until_its_commit() -> None:
     assert parcels_in(ask(server, C, READ)) == {C: b""}
 
 
-def test_after_a_writer_the_next_grant_waits_for_the_senders() -> None:
+def test_after_a_writer_the_next_grant_needs_its_commit_or_that_of_the_senders() -> None:
     server = after_a_parcel(WRITE)
     [revoked] = ask(server, C, READ)
-    assert server.invalidated(B, revoked.lock) == [AskToCommit(A)]
+    assert parcels_in(server.invalidated(B, revoked.lock)) == {C: b""}
+    server = after_a_parcel(WRITE)
+    ask(server, C, READ)
+    assert server.leave(B) == [AskToCommit(A)]
     assert server.parcels.asked == {A: SEQ}
     assert parcels_in(server.committed(A, SEQ)) == {C: b""}
     assert not server.parcels.asked

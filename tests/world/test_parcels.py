@@ -74,6 +74,24 @@ def shared_file(*hosts: Machine) -> tuple[int, list[Operations]]:
     return ino, nodes
 
 
+def shared_log(*hosts: Machine) -> tuple[int, list[Operations]]:
+    """Return a committed file of four bytes whose data version is closed, and the nodes of the hosts."""
+    nodes = [Operations(host) for host in hosts]
+    ino = nodes[0].make(b"file", b"....")
+    commit(*nodes)
+    return ino, nodes
+
+
+def reported_version(node: Operations, ino: int) -> int:
+    """Return the data version that an archiver would get."""
+
+    async def report() -> int:
+        inode = await node.asynchronous.ask(ino, read_inode_item, ino, node.files.fmt_vers)
+        return (await node.files.with_durable_version(inode)).data_version
+
+    return node.inside.call(report)
+
+
 def check_without_logs(world: World) -> None:
     """Assert that the committed state is consistent, as readers without locks and a discarded log need it."""
     with pytest.MonkeyPatch.context() as patch:
@@ -160,6 +178,53 @@ def test_a_chain_of_writers_needs_no_commit_and_each_commit_is_consistent(
 
 
 @simulated
+def test_hosts_append_in_turn_with_one_commit_for_each_block(world: World) -> None:
+    _, *hosts = started(world, 3)
+    ino, nodes = shared_log(*hosts)
+    before = sum(map(commits, hosts))
+    expected = b"...."
+    for number in range(30):
+        line = b"%299d\n" % number
+        nodes[number % 3].write(ino, None, line)
+        expected += line
+    assert sum(map(commits, hosts)) - before == len(expected) // BLOCK_SIZE
+    nodes[2].inside.call(nodes[2].files.fsync, ino)
+    for node in nodes:
+        commit(node)
+        check_without_logs(world)
+        assert contents(after_a_crash(world), ino) == expected
+    assert [node.contents(ino) for node in nodes] == [expected] * 3
+
+
+@pytest.mark.parametrize("has_write_lock", [False, True])
+@simulated
+def test_the_version_of_an_append_is_reported_only_after_a_commit(world: World, has_write_lock: bool) -> None:
+    """If the record is lost, another append gives the same version to other contents."""
+    _, *hosts = started(world)
+    ino, (first, second) = shared_log(*hosts)
+    first.write(ino, None, b"1")
+    if has_write_lock:
+        second.run(lambda batch: batch.open(ino))
+    version = reported_version(second, ino)
+    assert sent(hosts[0])
+    assert Filesystem(world.volume()).inode(ino).data_version == version
+
+
+@simulated
+def test_the_loss_of_a_record_frees_no_block_that_another_writer_has_committed(world: World) -> None:
+    """This is why a parcel for writers has no extents."""
+    leader, *hosts = started(world)
+    ino, (first, second) = shared_log(*hosts)
+    first.write(ino, BLOCK_SIZE, b"1")
+    second.write(ino, None, b"2")
+    commit(second)
+    damage_record(world, hosts[0], 0)
+    world.wait_until(lambda: count_in_logs(RECLAIMED, leader), "the fence", FENCE)
+    assert second.contents(ino)[BLOCK_SIZE:] == b"12"
+    world.check()
+
+
+@simulated
 def test_a_change_that_has_moved_on_is_committed_by_its_first_node_too(world: World) -> None:
     _, *hosts = started(world)
     ino, (first, second) = shared_file(*hosts)
@@ -193,7 +258,7 @@ def test_an_index_item_that_another_node_has_deleted_does_not_return(world: Worl
     world.check()
 
 
-@pytest.mark.parametrize("change", ["append", "chmod", "create"])
+@pytest.mark.parametrize("change", ["new block", "append to an open version", "chmod", "create"])
 @simulated
 def test_other_changes_are_committed_for_a_writer(world: World, change: str) -> None:
     _, *hosts = started(world)
@@ -204,7 +269,9 @@ def test_other_changes_are_committed_for_a_writer(world: World, change: str) -> 
         inode.mode = stat.S_IFREG | 0o600
         batch.set(inode)
 
-    if change == "append":
+    if change == "new block":
+        first.write(ino, BLOCK_SIZE, b"+")
+    elif change == "append to an open version":
         first.write(ino, None, b"+")
     elif change == "chmod":
         first.run(chmod)
@@ -256,6 +323,17 @@ def test_a_writer_that_changes_nothing_passes_the_parcel_on(world: World) -> Non
     commit(second)
     check_without_logs(world)
     finish(world)
+
+
+@simulated
+def test_a_parcel_outlasts_a_writer_that_returns_the_lock_unused(world: World) -> None:
+    _, *hosts = started(world, 3)
+    ino, (first, second, third) = shared_log(*hosts)
+    first.write(ino, None, b"+")
+    second.run(lambda batch: batch.open(ino))
+    second.inside.call(second.files._locking.give_back, inode_request(ino // LOCK_GROUP).start)
+    world.sleep(1.0)
+    assert third.contents(ino) == b"....+"
 
 
 @simulated
@@ -345,12 +423,7 @@ def test_a_version_from_a_parcel_is_reported_only_after_its_commit(world: World)
     _, *hosts = started(world)
     writer, reader = map(Operations, hosts)
     ino = writer.make(b"file", b"data")
-
-    async def report() -> int:
-        inode = await reader.asynchronous.ask(ino, read_inode_item, ino, reader.files.fmt_vers)
-        return (await reader.files.with_durable_version(inode)).data_version
-
-    version = reader.inside.call(report)
+    version = reported_version(reader, ino)
     assert commits(hosts[0]) == 1
     writer.write(ino, 0, b"DATA")
     writer.inside.call(writer.files.dirty_data.write_back)
@@ -596,14 +669,17 @@ def test_a_damaged_log_blocks_the_readers_of_its_parcels_until_it_is_discarded(w
     world.check()
 
 
+@pytest.mark.parametrize(
+    ("shared", "actions"), [(shared_file, "wwwcwwnwnCwwawcww"), (shared_log, "aaacaanaaCaaawaaa")], ids=["file", "log"]
+)
 @simulated
-def test_every_power_cut_keeps_what_another_node_has_seen(world: World) -> None:
+def test_every_power_cut_keeps_what_another_node_has_seen(world: World, shared: Callable, actions: str) -> None:
     _, *hosts = started(world, 3)
-    ino, nodes = shared_file(*hosts)
+    ino, nodes = shared(*hosts)
     base = world.storage.copy_volume()
     log = world.storage.start_log()
-    seen = [(0, 0, 0)]  # (length of the log, data version, number of files)
-    for step, action in enumerate("wwwcwwnwnCwwawcww"):
+    seen = [(0, 0, 0, b"")]  # (length of the log, data version, number of files, appended bytes)
+    for step, action in enumerate(actions):
         node, reader = nodes[step % 3], nodes[(step + 1) % 3]
         if action == "n":
             node.make(b"%d" % step, b"%d" % step)
@@ -612,15 +688,16 @@ def test_every_power_cut_keeps_what_another_node_has_seen(world: World) -> None:
         else:
             node.write(ino, 0 if action == "w" else None, b"%4d" % step)
         version, names = reader.inode(ino).data_version, reader.names()
-        seen.append((len(log), version, len(names)))
+        seen.append((len(log), version, len(names), reader.contents(ino)[4:]))
     assert sum(map(sent, hosts)) > 12
     for cut in cuts(base, list(log), seed=1, random_cuts=0):
         images = cut.built()
         report = check_volume(*(Device.open(name, io=MemoryIO(images)) for name in ("meta", "data"))).report
         assert not report.errors, [finding.text for finding in report.findings()]
         files = Filesystem(replayed_volume(Volume.open("data", "meta", io=MemoryIO(images))))
-        _, version, count = max(each for each in seen if each[0] < cut.place or not each[0])
+        _, version, count, appended = max(each for each in seen if each[0] < cut.place or not each[0])
         assert files.inode(ino).data_version >= version
+        assert contents(files, ino)[4:].startswith(appended)
         names = [entry.name for entry in files.readdir(1, 2)]
         assert len(names) >= count
         assert all(contents(files, files.resolve(name).ino) == name for name in names if name != b"file")

@@ -303,8 +303,7 @@ class ItemCache:
         """
         if self._adoptable:
             for change in changes:
-                if change.lock in self._adoptable:
-                    self._adopt(change.lock)
+                self.adopt(change.lock)
         persistent = []
         for change in changes:
             persistent.append(self._check(change))
@@ -389,8 +388,11 @@ class ItemCache:
         """Return True if nothing has changed under a lock since `adopt_later`."""
         return start in self._adoptable
 
-    def _adopt(self, start: bytes) -> None:
-        items = self._adoptable.pop(start)
+    def adopt(self, start: bytes) -> None:
+        """Make the items from `adopt_later` dirty now, if a lock has any."""
+        items = self._adoptable.pop(start, None)
+        if items is None:
+            return
         seq = max(self._write_seq(start), self.transaction_seq)
         for key, flags, value in zip(items.keys, items.flags, items.values):
             lock = start if key[0] == _FS else _lock_of(key)

@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 
 from scoutfs.client.volume.held_locks import ItemAccess
 from scoutfs.client.volume.item_cache import ItemCache
@@ -9,8 +10,11 @@ from scoutfs.client.volume.lock_client import Downgrade
 from scoutfs.client.volume.mutex import MetadataMutex
 from scoutfs.client.volume.transactions import Transactions
 from scoutfs.errors import ScoutfsError
+from scoutfs.files.batch import WriteBatch
 from scoutfs.files.inode import Inode, decode_inode
+from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import NUMBER_MAX, key_fields, key_of
+from scoutfs.files.store import inode_request
 from scoutfs.files.versions import is_open
 from scoutfs.format.block import FormatError
 from scoutfs.format.btree_columns import Leaf
@@ -106,6 +110,16 @@ class Parcels:
             self.sent += 1
             return parcel
 
+    def may_be_uncommitted(self, ino: int) -> bool:
+        """Return True if this node may see changes of an inode that only the intent log of another node has."""
+        start = inode_request(ino // LOCK_GROUP).start
+        return start in self.read_only or self._cache.has_unadopted(start)
+
+    def adopt(self, batch: WriteBatch, ino: int) -> InodeItem:
+        """Make such changes this node's own, so that its next commit has them.  Must be run as an operation."""
+        batch.when_applied(partial(self._cache.adopt, inode_request(ino // LOCK_GROUP).start))
+        return batch.open(ino)
+
     def without_changes(self, start: bytes) -> bytes:
         """Return what replaces the parcel if a lock covers no uncommitted changes of this node."""
         return UNCHANGED if self._cache.has_unadopted(start) else b""
@@ -164,7 +178,9 @@ class Parcels:
 
 
 def is_only_touched(committed: Inode, inode: Inode) -> bool:
-    """Return True if an inode differs from its committed state only as after reads, overwrites or utimes(2)."""
+    """Return True if an inode differs from its committed state only as after reads, utimes(2), and writes in place."""
+    # Not under an open version: fdatasync(2) would take the size for committed, and write no record.
+    has_grown = inode.is_regular and inode.size > committed.size and not is_open(committed)
     return inode == committed._replace(
         atime=inode.atime,
         mtime=inode.mtime,
@@ -172,7 +188,8 @@ def is_only_touched(committed: Inode, inode: Inode) -> bool:
         version=inode.version,
         meta_seq=inode.meta_seq,
         data_seq=inode.data_seq,
-        data_version=inode.data_version if is_open(committed) else committed.data_version,
+        data_version=inode.data_version if has_grown or is_open(committed) else committed.data_version,
+        size=inode.size if has_grown else committed.size,
     )
 
 

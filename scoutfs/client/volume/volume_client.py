@@ -63,7 +63,6 @@ from scoutfs.files.store import (
     LocksNeeded,
     OperationContext,
     VersionNotOpen,
-    inode_request,
 )
 from scoutfs.files.versions import is_open
 from scoutfs.format.block import LARGE_BLOCK_SIZE
@@ -74,7 +73,6 @@ from scoutfs.format.uses import FileUse
 from scoutfs.host.event_loop import next_turn
 from scoutfs.host.workers import run_in_thread
 from scoutfs.locks.messages import LOCK_SIZE, LockMessage, build_recovered, may_read
-from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.log import DamageLog, Log, RepeatFilter
 from scoutfs.metadata.blocks import BlockReader, StaleBlockError
 from scoutfs.metadata.fetches import FETCHES_MAX, BlockFetcher
@@ -193,6 +191,8 @@ class VolumeClient:
         self.dirty_data = self.transactions.data
         self.reads = self.transactions.reads
         self._writeback = Writeback(self.dirty_data, log)
+        self.has_room = self._writeback.has_room
+        self.is_full = self._writeback.is_full
         self.intent_log = IntentLog(
             volume, self.transactions, self._cache, self._versions, self._mutex, self._writeback, log
         )
@@ -448,14 +448,6 @@ class VolumeClient:
         committed = (await self.client.statfs()).inode_count
         return committed + self.transactions.created_inodes - self.transactions.committed_inodes
 
-    def has_room(self) -> bool:
-        """Return True if file data can be written without blocking."""
-        return self._writeback.has_room()
-
-    def is_full(self) -> bool:
-        """Return True if there is no room for more dirty data.  An operation may call this."""
-        return self._writeback.is_full()
-
     async def wait_for_room(self) -> None:
         """Wait until there is room for more dirty file data.  Raises ScoutfsError if the node is abandoned."""
         if not self._writeback.has_room():
@@ -498,9 +490,8 @@ class VolumeClient:
 
         `inode` must just have been read.  Raises NotFound.
         """
-        if inode_request(inode.ino // LOCK_GROUP).start in self.parcels.read_only:
-            # The version may be only in another node's intent log.  That node commits it to give up the lock.
-            inode = await self.run(lambda batch: batch.open(inode.ino))
+        if self.parcels.may_be_uncommitted(inode.ino):
+            inode = await self.run(self.parcels.adopt, inode.ino)
         if is_open(inode):
             inode = await self.run(self.upkeep.run, self._versions.close, inode.ino)
         await self.sync(inode.ino)
@@ -702,7 +693,7 @@ class VolumeClient:
         while self._cache.is_dirty(start):
             self.client.counters.add("lock_invalidate_sync")
             await self.transactions.commit()
-        answer = self.parcels.without_changes(start) if allows_parcel() else b""
+        answer = self.parcels.without_changes(start)
         if not may_read(downgrade.new_mode):
             if start == QUOTA_LOCK.start:
                 self.quotas.forget()

@@ -59,15 +59,17 @@ class ParcelStore:
 
     def released(self, key: bytes, rid: int, new_mode: LockMode, data: bytes) -> None:
         """Record the parcel with which a node has answered an invalidation, or b"".  Raises FormatError."""
-        if data == UNCHANGED:
-            if key in self._locks and self._locks[key].writer == rid:
-                self._locks[key].writer = None
-        elif data:
+        if data and data != UNCHANGED:
             seq = parcel_seq(data)
             found = self._locks.setdefault(key, _Uncommitted())
             found.senders[rid] = seq
             found.parcel = _Parcel(rid, data, new_mode == LockMode.NULL)
             found.writer = None
+        elif key in self._locks and self._locks[key].writer == rid:
+            if data:
+                self._locks[key].writer = None
+            else:
+                del self._locks[key]  # the writer has adopted the parcel, and committed it
 
     def take(self, key: bytes, rid: int, mode: LockMode) -> bytes | None:
         """Return the parcel for a grant, or b"" if it needs none.  Return None if it has to wait for commits."""
