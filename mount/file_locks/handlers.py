@@ -45,7 +45,6 @@ class LockHandlers:
         self._files = files
         self._callers = callers
         self.directories = DirectoryLocks(locks, files.directory_guards)
-        locks.wait_for_releases = self._pinged
         self._handles: dict[int, dict[Owner, int]] = {}
         """{inode number: {owner: handle}} for the owners that have requested a lock, with the handle last used."""
         self._owners: dict[int, set[Owner]] = {}
@@ -94,7 +93,8 @@ class LockHandlers:
         for owner in self._owners.pop(fh, ()):
             self._release(ino, owner)
 
-    async def _pinged(self, ino: int) -> None:
+    async def wait_for_releases(self, ino: int) -> None:
+        """See `FileLocks`."""
         await self._releases.wait(ino)
         await self.directories.asked(ino)
 

@@ -1,7 +1,5 @@
 """Stand-in for the client in a mount without a cluster (`norecovery`), which takes its roots from the superblock."""
 
-from collections.abc import Callable
-
 import trio
 
 from scoutfs.files.unlocked_reads import CurrentRoots
@@ -19,8 +17,6 @@ class OfflineClient:
     stays_recorded = False
     server = None
     refusal = ""
-
-    on_end: Callable[[str], str] = staticmethod(str)
 
     def __init__(self, volume: Volume) -> None:
         self._volume = volume

@@ -162,6 +162,7 @@ class ClusterParticipation:
     handle: handle of the supervisor, which runs a member process while the node has a quorum slot
     key_file_changed: called with the new path after a remount has changed the shared keys
     fence_text: see `Frontends.waiting_text`
+    record_fence: see `Frontend.record_fence`
     """
 
     def __init__(
@@ -174,6 +175,7 @@ class ClusterParticipation:
         counters: Counters,
         key_file_changed: Callable[[str], None],
         fence_text: Callable[[], str],
+        record_fence: Callable[[str], str],
         log: Log,
     ) -> None:
         volume = resources.prepared.volume
@@ -205,6 +207,7 @@ class ClusterParticipation:
             dial=self._shared_keys.dial,
             proofs=proofs,
             is_confirmed_dead=self._is_confirmed_dead,
+            on_end=record_fence,
         )
         self._membership = Membership(
             volume, self.client, handle, options, self._shared_keys, self._change_keys, log, role

@@ -81,6 +81,7 @@ def build_node(
             counters,
             mount.key_file_changed,
             frontends.waiting_text,
+            lambda reason: frontend.record_fence(reason),
             log,
         )
     client = participation.client
@@ -155,7 +156,6 @@ def build_node(
 
     # The end after a fence.
     rejoining = Rejoining(mount, resources, steps, participation, frontend, frontends, control, leaving.commands)
-    client.on_end = frontend.record_fence
 
     # What the host sees of the node.
     listening = mount.publication.publish(resources.rid, mount.options.current)

@@ -82,7 +82,8 @@ class ReadWriteAccess:
         self._options = options
         self._kernel = kernel
         self._volume = prepared.volume
-        self._file_locks = None if options.given.local_lock else client.share_file_locks()
+        self._file_locks = None if options.given.local_lock else client.share_file_locks(self._wait_for_releases)
+        self._lock_handlers: LockHandlers | None = None
         self._client = VolumeClient(prepared.volume, client, log, self._use_of)
         self._background = Background(self._client, log)
         self.cache = KernelInodeCache(
@@ -138,7 +139,8 @@ class ReadWriteAccess:
         if self._file_locks is None:
             return None
         releases = Releases(self._kernel.notifications, unanswered, self.waiters)
-        return LockHandlers(self._file_locks, releases, self.files, callers)
+        self._lock_handlers = LockHandlers(self._file_locks, releases, self.files, callers)
+        return self._lock_handlers
 
     async def list_locks(self) -> dict[str, Any] | None:
         return None if self._file_locks is None else await self._file_locks.listing()
@@ -254,6 +256,10 @@ class ReadWriteAccess:
                 last = self.failing
                 report_delay(f"{last}; {forced_unmount_advice('the cause cannot be repaired')}")
             await trio.sleep(POLL_INTERVAL)
+
+    async def _wait_for_releases(self, ino: int) -> None:
+        assert self._lock_handlers is not None, "the handlers exist before the client runs"
+        await self._lock_handlers.wait_for_releases(ino)
 
     async def _end_loans(self, lock: RevokedLock, first: int) -> None:
         await self.runner.backed.end_under(lock, first)

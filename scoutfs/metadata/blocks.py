@@ -85,7 +85,14 @@ class BlockReader:
     cache_bytes: memory limit of the cache
     """
 
-    def __init__(self, device: Device, fsid: int, *, cache_bytes: int = DEFAULT_CACHE_BYTES) -> None:
+    def __init__(
+        self,
+        device: Device,
+        fsid: int,
+        *,
+        cache_bytes: int = DEFAULT_CACHE_BYTES,
+        report_damage: Callable[[str], None] = lambda text: None,
+    ) -> None:
         self.device = device
         self.fsid = fsid
         self.cache = BlockCache(cache_bytes)
@@ -97,7 +104,7 @@ class BlockReader:
         """Unverified blocks that a `BlockFetcher` has read.  It may change them while a thread uses this reader."""
         self.pinned: dict[object, Any] = {}
         """Results and errors of `pin`, which stand in for the device while `may_read` is False."""
-        self.report_damage: Callable[[str], None] = lambda text: None
+        self.report_damage = report_damage
         """Callback that reports corrupt values that an update has skipped.  Retrying the update reports them again."""
 
     def name(self, ref: Ref, kind: str = "btree block") -> str:

@@ -417,11 +417,18 @@ class ServerRun:
         leased = volume.under(authority.lease)
         transactions = await self._step(
             "read the superblock",
-            offload(partial(OpenTransactions, leased, self._client_count, counters=server.counters)),
+            offload(
+                partial(
+                    OpenTransactions,
+                    leased,
+                    self._client_count,
+                    counters=server.counters,
+                    report_damage=DamageLog(server.log),
+                )
+            ),
         )
         # Rule R1 of spec 07 §4: if the slots have changed, there may be a leader that we have not fenced.
         self._check_version(transactions.stable.quorum_config)
-        transactions.reader.report_damage = DamageLog(server.log)
         recorded = await self._step("read the volume's records", offload(_read_recorded, transactions))
         # Like every commit, the next two steps are awaited even if the server is told to stop.  A leader that has
         # recorded its stop is not fenced, so a late write would land among those of the next leader.

@@ -29,11 +29,11 @@ class Lease:
     on_conflict: called with a message when a device reports a reservation conflict; runs in the thread doing the I/O
     """
 
-    def __init__(self, clock: Clock = boot_time) -> None:
+    def __init__(self, clock: Clock = boot_time, on_conflict: Callable[[str], None] = lambda text: None) -> None:
         self.now = clock
         self.until = -math.inf
         self.ended = ""
-        self.on_conflict: Callable[[str], None] = lambda text: None
+        self.on_conflict = on_conflict
         self._changed = threading.Condition()
 
     def is_valid(self) -> bool:

@@ -271,12 +271,13 @@ def test_an_overtaken_getattr_of_a_directory_succeeds_with_the_new_owner(world: 
     here, there = start(world)
     directory = mount_of(here).root.children[b"d"].inode
 
-    def look_under_lock(calls: SystemCalls) -> None:
-        calls.listdir("d")  # the invalidation of a recent listing is repeated
-        with locked(calls):
-            there.run(SystemCalls.write_file, "d/absent", b"")
-            there.run(lambda calls: calls.chown(SimpleNamespace(inode=calls.mount.inodes[directory.ino], handle=0), 7))
-            calls.mount.refresh(directory)
-            assert directory.access[1] == 7
-
-    here.run(look_under_lock)
+    there.run(SystemCalls.listdir, "d")
+    there.run(lambda calls: calls.chown(SimpleNamespace(inode=calls.mount.inodes[directory.ino], handle=0), 7))
+    there.pause()
+    looking = here.start(lambda calls: calls.mount.refresh(directory))
+    node = here.inside.node
+    world.wait_until(node.operations.inflight.pending, "the GETATTR", interval=0.001)
+    here.inside.call(node.access.cache._notifications.invalidate_attributes, directory.ino)
+    there.heal()
+    looking.result()
+    assert directory.access[1] == 7

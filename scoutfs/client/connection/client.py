@@ -95,8 +95,6 @@ class Client:
     """True if no node can modify the volume.  Always False here, because other nodes may be writing."""
     conversation: Conversation
     """The node's locks and transactions.  Set it before `run`."""
-    on_end: Callable[[str], str] = staticmethod(lambda reason: f"{reason}: all requests fail")
-    """Callback that `end` calls with its reason before any request fails.  Returns the message to log."""
     file_locks: FileLocks | None = None
     """The node's file locks; None unless `share_file_locks` has been called."""
 
@@ -113,10 +111,13 @@ class Client:
         proofs: Proofs | None = None,
         clock: Clock = boot_time,
         is_confirmed_dead: Callable[[], bool] | None = None,
+        on_end: Callable[[str], str] = lambda reason: f"{reason}: all requests fail",
     ) -> None:
+        self._on_end = on_end
+        """Callback that `end` calls with its reason before any request fails.  Returns the message to log."""
         self._is_confirmed_dead = is_confirmed_dead
         """Blocking function that checks whether this node was confirmed dead (spec 07 §2.4)."""
-        self.lease = Lease(clock)
+        self.lease = Lease(clock, partial(self._conflict, trio.lowlevel.current_trio_token()))
         """The node's lease, which guards all device I/O except the client's own."""
         self.renewals = Renewals(self.lease, log)
         self.ended = trio.Event()
@@ -246,9 +247,9 @@ class Client:
             if self._connection is not None:
                 self._connection.close("this node has taken a quorum slot" if member else "this node is a client now")
 
-    def share_file_locks(self) -> FileLocks:
+    def share_file_locks(self, wait_for_releases: Callable[[int], Awaitable[None]]) -> FileLocks:
         """Enable cluster-wide file locks (the FILE_LOCKS extension) and return them.  Call this before `run`."""
-        self.file_locks = FileLocks(self._rid, self._requests, self.renewals, self._log)
+        self.file_locks = FileLocks(self._rid, self._requests, self.renewals, wait_for_releases, self._log)
         return self.file_locks
 
     def leased(self, volume: Volume) -> Volume:
@@ -321,7 +322,7 @@ class Client:
         """
         if not self._requests.is_abandoned:
             self.renewals.end(reason)
-            self._end_text = self.on_end(reason)
+            self._end_text = self._on_end(reason)
             self._log(logging.ERROR, self._end_text)
             self.ended.set()
             self.abandon()
@@ -434,7 +435,6 @@ class Client:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Stay connected to the current server until the farewell is acknowledged or the node is abandoned."""
-        self.lease.on_conflict = partial(self._conflict, trio.lowlevel.current_trio_token())
         task_status.started()
         try:
             with self._run_scope:

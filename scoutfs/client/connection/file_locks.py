@@ -64,12 +64,19 @@ class FileLocks:
     wait_for_releases: waits until all locks on an inode that programs have given up so far are actually released
     """
 
-    def __init__(self, rid: int, requests: PendingRequests, renewals: Renewals, log: Log) -> None:
+    def __init__(
+        self,
+        rid: int,
+        requests: PendingRequests,
+        renewals: Renewals,
+        wait_for_releases: Callable[[int], Awaitable[None]],
+        log: Log,
+    ) -> None:
         self.rid = rid
         self._requests = requests
         self._renewals = renewals
         self._log = log
-        self.wait_for_releases: Callable[[int], Awaitable[None]] = lambda ino: trio.lowlevel.checkpoint()
+        self._wait_for_releases = wait_for_releases
         self.state = NodeFileLocks(rid)
         self._stream = self._new_stream()
         self._calls: dict[int, _Call] = {}
@@ -174,7 +181,7 @@ class FileLocks:
             self._flush()
 
     async def _pong(self, ping: FileLockMessage, stream: Stream) -> None:
-        await self.wait_for_releases(ping.lock.ino)
+        await self._wait_for_releases(ping.lock.ino)
         if stream is self._stream:
             self.state.outgoing.append(ping._replace(op=Op.PONG))
             self._flush()

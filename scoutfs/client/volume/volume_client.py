@@ -168,8 +168,7 @@ class VolumeClient:
         self._repeats = RepeatFilter(log)
         self._too_small: dict[Holder, tuple[float, str]] = {}
         """(Start time, reason) for each operation that is waiting for this host to rescan a device, oldest first."""
-        reader = BlockReader(volume.meta, volume.fsid)
-        reader.report_damage = DamageLog(log)
+        reader = BlockReader(volume.meta, volume.fsid, report_damage=DamageLog(log))
         writer = BlockWriter(reader, new_seq)
         self._reader = reader
         self._cache = ItemCache(reader, self.locks.write_seq)

@@ -93,6 +93,7 @@ class OpenTransactions:
 
     clients: returns the number of nodes
     new_seq: returns a random 64-bit number
+    report_damage: see `BlockReader`
     """
 
     def __init__(
@@ -101,12 +102,13 @@ class OpenTransactions:
         clients: Callable[[], int] = lambda: 1,
         new_seq: Callable[[], int] = lambda: secrets.randbits(64),
         counters: Counters | None = None,
+        report_damage: Callable[[str], None] = lambda text: None,
     ) -> None:
         self._counters = counters or Counters()
         self._volume = volume
         self._clients = clients
         self._new_seq = new_seq
-        self.reader = BlockReader(volume.meta, volume.fsid)
+        self.reader = BlockReader(volume.meta, volume.fsid, report_damage=report_damage)
         self.seqs = SequenceNumbers()
         volume.read_meta_blocks()  # the server may need to write to any block
         self.current = self._opened(volume.read_super())

@@ -264,8 +264,8 @@ async def test_a_hidden_thread_gets_no_page_without_a_block(file: File, monkeypa
 
 async def test_a_mapped_file_gets_no_readahead_without_space(file: File, faulting: None):
     await file.operations.write(file.handle, 0, bytes(20 * BLOCK))
-    for _ in range(2):
-        await refused(errno.ENOSPC, file.read(50, 8))
+    for first in 50, 60:  # a second READ of the same pages would be no readahead
+        await refused(errno.ENOSPC, file.read(first, 8))
 
 
 @pytest.mark.parametrize("refuser", ["node", "archiver"])
