@@ -85,10 +85,10 @@ def test_an_open_file_outlives_its_name(cluster: Cluster, mounts: tuple[Mount, M
 
 
 def test_ioctls_follow_each_remount(mounts: tuple[Mount, Mount]) -> None:
-    """These requests name their file by number, so no descriptor shows that the mount is read-only."""
+    """These requests name their file by number, and the mount of their descriptor is checked only until it passes."""
     writer, reader = mounts
     ino = created(writer, reader, "f", b"data").stat().st_ino
-    with MountedVolume(str(reader.directory)) as volume:
+    with MountedVolume(str(reader.directory / "f")) as volume:
         for _ in range(2):
             with pytest.raises(ScoutfsError, match="mounted read-only"):
                 volume.set_hidden(ino, {b"scoutfs.hide.note": b"refused"})

@@ -2,7 +2,6 @@
 
 import contextlib
 from collections.abc import Iterator
-from types import SimpleNamespace
 
 import pytest
 
@@ -10,7 +9,7 @@ from scoutfs.mount.callers.call_numbers import LISTINGS
 from scoutfs.mount.kernel_cache import inodes
 from scoutfs.mount.kernel_cache.name_checks import BATCH
 from tests.mount.requests import LOOKUP
-from tests.world.linux import Inode, Mount, run
+from tests.world.linux import Inode, KernelThread, Mount, run
 from tests.world.machine import Machine
 from tests.world.system_calls import SystemCalls
 from tests.world.test_rejoining import fence
@@ -267,12 +266,12 @@ def test_a_renamed_dentry_expires_without_a_use_of_its_new_directory(world: Worl
 
 
 @simulated
-def test_an_overtaken_getattr_of_a_directory_succeeds_with_the_new_owner(world: World) -> None:
+def test_an_overtaken_getattr_of_a_directory_succeeds_with_the_new_mode(world: World) -> None:
     here, there = start(world)
     directory = mount_of(here).root.children[b"d"].inode
 
     there.run(SystemCalls.listdir, "d")
-    there.run(lambda calls: calls.chown(SimpleNamespace(inode=calls.mount.inodes[directory.ino], handle=0), 7))
+    there.run(lambda calls: run(calls.mount.inodes[directory.ino].setattr(KernelThread(calls.mount), mode=0o700)))
     there.pause()
     looking = here.start(lambda calls: calls.mount.refresh(directory))
     node = here.inside.node
@@ -280,4 +279,4 @@ def test_an_overtaken_getattr_of_a_directory_succeeds_with_the_new_owner(world: 
     here.inside.call(node.access.cache._notifications.invalidate_attributes, directory.ino)
     there.heal()
     looking.result()
-    assert directory.access[1] == 7
+    assert directory.access[0] & 0o777 == 0o700

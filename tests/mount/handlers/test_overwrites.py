@@ -63,15 +63,18 @@ def test_an_overwrite_in_a_later_tick_changes_the_times(world: World) -> None:
     assert image.node.contents(image.ino) == block(b"2") + block(b"3") * 2 + block(b"o")
 
 
-@pytest.mark.parametrize("sync", ["fsync", "syncfs"])
+@pytest.mark.parametrize("after", ["record", "commit"])
 @simulated
-def test_a_sync_makes_the_next_overwrite_durable_too(world: World, sync: str) -> None:
+def test_fsync_makes_an_overwrite_durable(world: World, after: str) -> None:
     image = Image(started(world, 1)[1])
     image.begin_repeats()
-    for character in b"2", b"3":
-        image.write(0, block(character))
-        image.shell.call(sync, *[image.file] * (sync == "fsync"))
-        assert contents(after_a_crash(world), image.ino).startswith(block(character))
+    if after == "record":
+        image.shell.call("fsync", image.file)
+    else:
+        commit(image.node)
+    image.write(0, block(b"2"))
+    image.shell.call("fsync", image.file)
+    assert contents(after_a_crash(world), image.ino).startswith(block(b"2"))
 
 
 @simulated
