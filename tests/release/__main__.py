@@ -1,8 +1,9 @@
 """Run the checks that a release needs, and write their results to docs/conformance.md.
 
-They need root, an idle test machine, and about a day.  Interrupt them at any time: the next run resumes, also on
-another machine once the results are committed.  A change of the product makes all results outdated.  A failed step is
-repeated only after another commit.  The exit status is 0 if the selected checks are complete and have passed.
+They need root and an idle test machine.  Interrupt them at any time: the next run resumes, also on another machine once
+the results are committed.  Results count until the version number changes; after a mend, repeat the checks that it can
+affect with --again.  A failed step is repeated only after another commit.  The exit status is 0 if the selected checks
+are complete and have passed.
 """
 
 import argparse
@@ -23,6 +24,7 @@ EXAMPLES = """\
 examples:
   make release-checks PJDFSTEST=$HOME/pjdfstest XFSTESTS=$HOME/xfstests    all; the suites were built there
   make release-checks ARGS="--minutes 90 mutants hosts"
+  make release-checks ARGS="--again search mutants"
   make release-checks ARGS=--list
 """
 
@@ -38,17 +40,22 @@ def main(root: Path, checks: Sequence[ReleaseCheck], words: Sequence[str]) -> in
     )
     parser.add_argument("names", nargs="*", metavar="CHECK", help=f"{', '.join(by_name)} (default: all)")
     parser.add_argument("--list", action="store_true", help="only show the state of the checks")
+    parser.add_argument("--again", action="store_true", help="drop the results of the named checks first")
     parser.add_argument("--minutes", type=float, default=math.inf, help="start no step after this time")
     parser.add_argument("--busy", action="store_true", help="run beside other load; an idle run replaces the results")
     arguments = parser.parse_intermixed_args(words)
     if unknown := [name for name in arguments.names if name not in by_name]:
         parser.error(f"{unknown[0]} is none of {', '.join(by_name)}")
+    if arguments.again and (arguments.list or not arguments.names):
+        parser.error("--again needs the names of checks, and runs them")
     selected = [by_name[name] for name in arguments.names or by_name]
     lock = os.open(root, os.O_RDONLY)
     try:
         if not arguments.list:
             _take(lock)
         run = ReleaseRun(root, checks, is_idle=not arguments.busy, seconds=60 * arguments.minutes)
+        if arguments.again:
+            run.forget(selected)
         if not arguments.list:
             run.store()
             trio.run(_run_until_signal, run, selected)

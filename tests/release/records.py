@@ -1,7 +1,8 @@
 """Results of the steps: which of them still count, and the table that shows them.
 
-A result counts until the product changes, so a row never adds up results of different code.  A failed step is repeated
-only after a commit that may have mended it, because a test that passes on the second try has found a bug.
+A result counts for its version, until the maintainer repeats the check after a change that can affect it.  If every
+change outdated all results, faults would stay in to save them.  A failed step is repeated only after a commit that may
+have mended it, because a test that passes on the second try has found a bug.
 """
 
 import itertools
@@ -16,10 +17,10 @@ NAMED_FAILURES = 10
 
 
 class Revision(NamedTuple):
-    """The code under test: its commit, a digest of the product, and a digest of all files but the results."""
+    """The code under test: its commit, its version number, and a digest of all files but the results."""
 
     commit: str
-    product: str
+    version: str
     sources: str
 
 
@@ -29,7 +30,7 @@ class StepRecord(NamedTuple):
     check: str
     command: str
     commit: str
-    product: str
+    version: str
     sources: str
     passed: int
     skipped: int
@@ -39,16 +40,16 @@ class StepRecord(NamedTuple):
     machine: str
     was_idle: bool
     failed_before: Sequence[str] = ()
-    """Tests that failed in earlier runs of the step, with the same product."""
+    """Tests that failed in earlier runs of the step, with the same version."""
 
 
 def with_record(records: Iterable[StepRecord], new: StepRecord) -> list[StepRecord]:
-    """Append a result.  It replaces that of the same step, and those of its check for another product."""
+    """Append a result.  It replaces that of the same step, and those of its check for another version."""
     kept = []
     for old in records:
-        if (old.check, old.product, old.command) == (new.check, new.product, new.command):
+        if (old.check, old.version, old.command) == (new.check, new.version, new.command):
             new = new._replace(failed_before=sorted({*old.failed_before, *old.failed} - {*new.failed}))
-        elif old.check != new.check or old.product == new.product:
+        elif old.check != new.check or old.version == new.version:
             kept.append(old)
     return [*kept, new]
 
@@ -66,7 +67,7 @@ def due_steps(
         may_be_mended = record.sources != now.sources and any(test not in explained for test in record.failed)
         return not may_be_mended and (record.was_idle or not is_idle)
 
-    steps = steps_of(check, [record for record in records if record.product == now.product])
+    steps = steps_of(check, [record for record in records if record.version == now.version])
     return [command for command, record in steps.items() if record is None or not stands(record)]
 
 
@@ -83,10 +84,10 @@ def steps_of(check: ReleaseCheck, records: Iterable[StepRecord]) -> dict[str, St
     return steps
 
 
-def summary(check: ReleaseCheck, records: Iterable[StepRecord], product: str, explained: Collection[str]) -> str:
+def summary(check: ReleaseCheck, records: Iterable[StepRecord], version: str, explained: Collection[str]) -> str:
     """Return the result of a check in words, with the names of the tests whose failure is not explained.
 
-    product: digest of the newest product
+    version: the one that is being checked
     """
     steps = steps_of(check, records)
     done = [record for record in steps.values() if record]
@@ -98,7 +99,7 @@ def summary(check: ReleaseCheck, records: Iterable[StepRecord], product: str, ex
         text += f", {skipped:,} skipped"
     if len(done) < len(steps):
         text = f"incomplete, {len(done)} of {len(steps)} steps: {text}"
-    if done[0].product != product:
+    if done[0].version != version:
         text = f"outdated: {text}"
     if not all(record.was_idle for record in done):
         text += ", beside other load"
@@ -122,7 +123,7 @@ def with_table(document: str, checks: Iterable[ReleaseCheck], records: Sequence[
         shown += done
         cells = [
             check.title,
-            summary(check, records, records[-1].product if records else "", explained_failures(document)),
+            summary(check, records, records[-1].version if records else "", explained_failures(document)),
             f"{sum(record.seconds for record in done) / 60:.0f}" if done else "",
         ]
         lines.append(f"| {' | '.join(cells)} |")

@@ -10,6 +10,7 @@ import signal
 import subprocess
 import tempfile
 import time
+import tomllib
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -29,11 +30,6 @@ from tests.release.records import (
 )
 
 DOCUMENT, RECORDS, LOGS = "docs/conformance.md", "tests/release/results.json", "build/release-checks"
-PRODUCT = re.compile(
-    r"(format|scoutfs|mount)/|pyproject\.toml|setup\.py"
-    r"|scripts/(bundle|compile|completion|constraints|functions|install|list-bundled|setup|systemd/|packages/(?!test))"
-)
-"""Pattern of the paths that determine what users install."""
 
 CLEANUP_TIMEOUT = 120.0
 """Seconds in which an interrupted step removes its mounts and guests."""
@@ -87,12 +83,23 @@ class ReleaseRun:
                 nursery.start_soon(work, processor)
 
     def report(self, check: ReleaseCheck) -> bool:
-        """Print the state of a check; return True if it is complete for this code, and has no unexplained failure."""
+        """Print the state of a check; return True if it is complete for this version, and has no unexplained failure."""
         done = [record for record in steps_of(check, self._records).values() if record]
-        print(f"{check.name:16} {summary(check, self._records, self._revision.product, self._explained)}")
+        print(f"{check.name:16} {summary(check, self._records, self._revision.version, self._explained)}")
         for test in sorted({test for record in done for test in record.failed_before}):
             print(f"{'':16} passed only when repeated: {test}; if no commit has mended it, list it as a known bug")
         return not self._due(check) and all(self._explained.issuperset(record.failed) for record in done)
+
+    def forget(self, checks: Sequence[ReleaseCheck]) -> None:
+        """Drop the results of checks that a change can affect.  Raises CannotCheck."""
+        self.require_same_code()
+        names = {check.name for check in checks}
+        # A failure is not forgotten by asking again, only by a commit.
+        self._records = [
+            record
+            for record in self._records
+            if record.check not in names or (record.failed and record.sources == self._revision.sources)
+        ]
 
     def store(self) -> None:
         """Write the results and their table."""
@@ -171,10 +178,10 @@ class ReleaseRun:
 
     def _read_revision(self) -> Revision:
         files = [line.split("\t") for line in self._git("ls-tree", "-r", "HEAD")]
-        product = [(blob, path) for blob, path in files if PRODUCT.match(path)]
         sources = [(blob, path) for blob, path in files if path not in (DOCUMENT, RECORDS)]
-        digests = (hashlib.sha256(json.dumps(each).encode()).hexdigest()[:12] for each in (product, sources))
-        return Revision(self._git("rev-parse", "--short=8", "HEAD")[0], *digests)
+        digest = hashlib.sha256(json.dumps(sources).encode()).hexdigest()[:12]
+        version = tomllib.loads("\n".join(self._git("show", "HEAD:pyproject.toml")))["project"]["version"]
+        return Revision(self._git("rev-parse", "--short=8", "HEAD")[0], version, digest)
 
     def _git(self, *arguments: str) -> list[str]:
         done = subprocess.run(["git", *arguments], cwd=self._root, capture_output=True, text=True, check=False)

@@ -32,6 +32,7 @@ class Checkout:
         self._git("init")
         self.write(".gitignore", "build")
         self.write(DOCUMENT, PAGE)
+        self.write("pyproject.toml", "project.version = '1'")
         self.first = self.commit(RECORDS, "[]")
 
     def write(self, path: str, text: str) -> None:
@@ -100,14 +101,32 @@ def test_a_failed_step_is_repeated_only_after_a_change(checkout: Checkout, capsy
     assert "passed only when repeated: two;" in capsys.readouterr().out
 
 
-def test_results_for_different_products_are_not_added_up(checkout: Checkout) -> None:
-    check = sample(PASS, f"[ ! -e mount/new.py ] || touch uncommitted; {PASS}")
+def test_results_for_different_versions_are_not_added_up(checkout: Checkout) -> None:
+    check = sample(PASS, f"! grep -q 2 pyproject.toml || touch uncommitted; {PASS}")
     assert checkout.run(check) == (0, "01")
-    second = checkout.commit("mount/new.py")
+    second = checkout.commit("pyproject.toml", "project.version = '2'")
     assert checkout.run(check, "--list") == (1, "")
     assert checkout.run(check) == (2, "01")
     assert checkout.row() == ("incomplete, 1 of 2 steps: 1 passed, 0 failed", second)
     assert checkout.run(check) == (2, "")
+
+
+def test_a_mend_repeats_only_the_checks_that_are_named(checkout: Checkout) -> None:
+    check, other = sample(PASS, PASS), replace(sample(PASS), name="other", title="Other")
+    assert main(checkout.root, [check, other], ["--busy"]) == 0
+    second = checkout.commit("mount/mended.py")
+    assert checkout.run(check) == (0, "")
+    assert checkout.run(check, "--again", "sample") == (0, "01")
+    assert {(record.check, record.commit) for record in read_records(checkout.root)} == {
+        ("other", checkout.first),
+        ("sample", second),
+    }
+
+
+def test_asking_again_does_not_repeat_a_failure(checkout: Checkout) -> None:
+    check = sample(PASS, once(FAIL))
+    assert checkout.run(check) == (1, "01")
+    assert checkout.run(check, "--again", "sample") == (1, "0")
 
 
 @pytest.mark.parametrize("command", ["true", "exit 3", f"{PASS}; exit 3", "echo 'FAILED: two'"])
@@ -136,12 +155,12 @@ def test_an_explained_failure_is_counted_and_accepted(checkout: Checkout) -> Non
     assert checkout.run(sample(f"{known}; kill -KILL $$")) == (1, "0")
 
 
-def test_a_change_of_the_product_outdates_the_results(checkout: Checkout) -> None:
+def test_a_new_version_outdates_the_results(checkout: Checkout) -> None:
     check, other = sample(PASS), replace(sample(PASS), name="other", title="Other")
     assert checkout.run(check) == (0, "0")
-    checkout.write("scripts/functions", "")
+    checkout.write("pyproject.toml", "")
     assert checkout.run(check) == (2, "")
-    second = checkout.commit("scripts/functions")
+    second = checkout.commit("pyproject.toml", "project.version = '2'")
     assert main(checkout.root, [check, other], ["--busy", "other"]) == 0
     assert checkout.row() == ("outdated: 1 passed, 0 failed", "`, `".join(sorted([checkout.first, second])))
 
@@ -156,7 +175,7 @@ def test_rounds_go_on_until_the_minimum_time(checkout: Checkout) -> None:
     check = sample(*[f"{PASS} {{round}}"] * 2)
     checkout.run(check)
     records = [record._replace(seconds=50) for record in read_records(checkout.root)]
-    now = Revision(records[0].commit, records[0].product, records[0].sources)
+    now = Revision(records[0].commit, records[0].version, records[0].sources)
     assert due_steps(replace(check, min_seconds=100), records, now, (), is_idle=False) == []
     assert due_steps(replace(check, min_seconds=101), records, now, (), is_idle=False) == [*sample(f"{PASS} 2").steps]
 
