@@ -28,7 +28,7 @@ The server revokes a lock when another node needs it.  This node then takes thes
 2. Invalidate the pages (`PageCacheInvalidator.give_up`).  Dirty mapped pages come back as WRITE requests.
    Then end the block loans for these pages (`handlers.backed_pages`).
 3. Invalidate the listings and the attributes.
-4. Commit the open transaction, drop the cached items, and respond to the server.
+4. Commit the open transaction or pack a parcel, drop the cached items, and respond to the server.
 5. In the background, expire suspect dentries, prune unused inodes, and repeat notifications that may have been early.
 
 After a downgrade from WRITE to READ, the kernel's caches stay valid, with one exception.  Step 2 still applies to files

@@ -83,7 +83,7 @@ class ReleaseRun:
                 nursery.start_soon(work, processor)
 
     def report(self, check: ReleaseCheck) -> bool:
-        """Print the state of a check; return True if it is complete for this version, and has no unexplained failure."""
+        """Print the state of a check; return True if it is complete for this version without unexplained failures."""
         done = [record for record in steps_of(check, self._records).values() if record]
         print(f"{check.name:16} {summary(check, self._records, self._revision.version, self._explained)}")
         for test in sorted({test for record in done for test in record.failed_before}):
