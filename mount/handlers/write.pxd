@@ -13,7 +13,7 @@ cdef unsigned int O_APPEND, O_DSYNC, O_SYNC
 
 @cython.final
 cdef class Write:
-    cdef object _runner, _ino, _offset, _data, _length, _done
+    cdef object _runner, _ino, _offset, _data, _length, _done, _end
     cdef Request _request
     cdef KernelWrite _kernel
     cdef bint _must_wait, _appends, _skips_holes, _may_repeat, _has_overwritten

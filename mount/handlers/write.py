@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable
 from contextlib import suppress
+from errno import ENOSPC
 from functools import partial
 from os import O_APPEND, O_DSYNC, O_SYNC
 
@@ -72,6 +73,8 @@ class Write:
         """True once an operation has stored such a write in blocks that already had data, and changed the inode."""
         self._done = 0
         """Number of bytes that completed attempts have written."""
+        self._end = 0
+        """Offset in the file at which the last part has ended."""
 
     def start(self) -> Soon[int]:
         """Write the data, and return the number of bytes written.  The count is short only after an error.
@@ -164,7 +167,8 @@ class Write:
     async def _with_waits(self) -> None:
         """Write the data, waiting for locks, space and offline data as needed.
 
-        The write resumes after a wait or a revocation, because programs take a short write for a full volume.
+        The write resumes after a wait or a revocation, because programs take a short write for a full volume.  Only an
+        append ends early, if other data has landed behind its first part.
         """
         pages = None if self._kernel.is_direct else whole_blocks(self._offset, self._length)
         locks = KernelLocks(self._request.pid, pages, not self._request.pages)
@@ -182,6 +186,7 @@ class Write:
 
     def _written(self, old_size: int, done: int, actual_offset: int, length: int) -> None:
         self._kernel.written(old_size, done, actual_offset, length)
+        self._end = actual_offset + length
         if done + length == self._length:
             # Not at the reply, which may need the inode lock that a waiting append holds.
             self._runner.write_order.remove(self._ino, self)
@@ -248,6 +253,8 @@ class Write:
         inode = batch.open(self._ino)
         size = inode.size
         at = size if self._appends else offset
+        if self._appends and offset != self._offset and size != self._end:
+            raise OSError(ENOSPC, "another node has changed the size while the rest of an append waited for space")
         space = self._runner.client.space
         if self._request.pages:
             length = self._store_pages(batch, offset, data, size)
@@ -260,6 +267,9 @@ class Write:
         else:
             length = self._store(batch, at, data)
         if if_short is not None and length < len(data):
+            if self._appends and length < BLOCK_SIZE:
+                # Filling the last block is not worth a split.  This raises the shortage, so the whole record waits.
+                self._store(batch, at + length, data[length:])
             raise if_short
         if not self._request.pages:
             self._kernel.storing(at, at + length)

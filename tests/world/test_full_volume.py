@@ -19,6 +19,7 @@ from scoutfs.server import service as server
 from tests.mount.requests import Failed
 from tests.world.commands import ArchiveService, are_offline, init_archive, run_command, start_command
 from tests.world.ingest_search import CHUNK, MIB, IngestSearch, SlowTarget, contents, read_file
+from tests.world.linux import run
 from tests.world.machine import Machine
 from tests.world.system_calls import SystemCalls
 from tests.world.test_df import df
@@ -146,6 +147,36 @@ def test_an_append_stays_whole_while_blocks_are_rationed(world: World) -> None:
         job.result()
     data = hosts[0].run(read_file, "log", 2 * count * size)
     assert [len(set(data[at : at + size])) for at in range(0, len(data), size)] == [1] * 2 * count
+
+
+@pytest.mark.parametrize("size", [100, 10_000], ids=["line", "larger than the free space"])
+@simulated
+def test_no_other_record_lands_in_an_append_that_waits_for_space(world: World, size: int) -> None:
+    def append(calls: SystemCalls, data: bytes) -> int:
+        with calls.opened("log", os.O_WRONLY | os.O_APPEND) as file:
+            return run(calls.mount.connection.write(file.handle, 0, data))
+
+    def fill(calls: SystemCalls) -> None:
+        with calls.opened("filler", os.O_WRONLY | os.O_CREAT) as file:
+            calls.preallocate_all(file)
+            if size > 4096:
+                calls.punch_hole(file, 0, 4096)
+
+    first, second = world.start(1, 1, data_blocks=VOLUME // 4096)
+    first.run(SystemCalls.write_file, "log", b"." * 4090)
+    first.run(fill)
+    init_archive(first)
+    waiting = first.start(append, b"a" * size)
+    world.sleep(3)
+    assert not waiting.has_ended
+    other = second.start(append, b"b")
+    world.sleep(3)
+    second.run(SystemCalls.unlink, "filler")
+    assert other.result() == 1
+    count = waiting.result()
+    assert count == size or size > 4096
+    data = first.run(read_file, "log", 4090 + count + 1)
+    assert data[4090:].strip(b"b") == b"a" * count
 
 
 @simulated

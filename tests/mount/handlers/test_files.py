@@ -301,7 +301,7 @@ async def test_an_append_through_the_page_cache_overwrites_nothing(mounted):
     assert mounted.world.contents(ino) == b"beginsE"
 
 
-async def test_an_append_in_parts_overwrites_nothing(mounted):
+async def test_an_append_in_parts_ends_where_other_data_has_landed(mounted):
     mounted.world.space.run_max = 1
     ino, handle = await mounted.new(flags=os.O_WRONLY | os.O_APPEND)
     mounted.world.scribble(1)
@@ -315,9 +315,9 @@ async def test_an_append_in_parts_overwrites_nothing(mounted):
 
     mounted.client.run = perform_slowly
     contents = b"o" * ((RUNS_MAX + 3) * BLOCK)
-    assert await mounted.operations.write(handle, 0, contents) == len(contents)
-    found = mounted.world.contents(ino)
-    assert (len(found), found.replace(theirs, b"")) == (len(contents) + len(theirs), contents)
+    count = await mounted.operations.write(handle, 0, contents)
+    assert count
+    assert mounted.world.contents(ino) == contents[:count] + theirs
 
 
 @pytest.mark.parametrize("flags", [os.O_WRONLY, os.O_WRONLY | os.O_APPEND, os.O_RDWR])
