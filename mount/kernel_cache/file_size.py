@@ -14,6 +14,7 @@ import trio
 
 from scoutfs.client.volume.held_locks import HeldLock
 from scoutfs.client.volume.volume_client import VolumeClient
+from scoutfs.files.batch import WriteBatch
 from scoutfs.files.inode import SIZE_MAX
 from scoutfs.files.inode_item import InodeItem, read_inode_item
 from scoutfs.files.store import read_lock
@@ -311,6 +312,10 @@ class FileSizes:
     async def inode(self, ino: int) -> InodeItem:
         """Read an inode under its cluster lock.  Raises OSError (ESTALE) if it no longer exists."""
         return existing(await self._client.ask(read_lock(ino), read_inode_item, ino, self._client.fmt_vers))
+
+    async def inode_for_truncate(self, ino: int) -> InodeItem:
+        """Read an inode for a truncate, which must not wait for a revocation (`PageCacheInvalidator.run_admitted`)."""
+        return await self._pages.run_admitted(ino, lambda through: through.run(WriteBatch.open, ino))
 
     # -- steps ---------------------------------------------------------------------------------------------------------
 

@@ -52,19 +52,19 @@ class Owners:
         self._notifier = notifier
         self._own_calls = own_calls
 
-    async def report(self, ino: int) -> InodeItem:
-        """Wait until all other kernels have a change by this node, and return the current inode.
+    async def report(self, ino: int, read: Callable[[int], Awaitable[InodeItem]]) -> InodeItem:
+        """Wait until all other kernels have a change by this node, and return the current inode from `read`.
 
         Hold no cluster lock.  Raises ScoutfsError or OSError.
         """
-        inode = await self._sizes.inode(ino)
+        inode = await read(ino)
         generation = self._client.generation(ino)
         # With the inode in the notice, the lock stays here, and `chown -R` needs no commit for each file.
         await self._notifier.tell(Notice(NoticeKind.OWNER, ino, inode.encode(self._client.fmt_vers)))
         if not generation or generation != self._client.generation(ino):
             # Another node may have made a later change, whose notice has overtaken ours.
             await self._notifier.tell(Notice(NoticeKind.OWNER, ino))
-        return await self._sizes.inode(ino)
+        return await read(ino)
 
     async def received(self, notice: Notice) -> None:
         """Make the kernel ask for the attributes of an inode until it has taken them, for at most `TIMEOUT`."""

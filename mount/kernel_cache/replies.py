@@ -509,7 +509,8 @@ class Replies:
             if concerns_others:
                 with suppress(ScoutfsError, OSError, trio.Cancelled):  # the change is made
                     # This reply must not undo what the notice of a later change has delivered in the meantime.
-                    inode = await cache.owners.report(ino)
+                    read = cache.sizes.inode if size is None else cache.sizes.inode_for_truncate
+                    inode = await cache.owners.report(ino, read)
                     generation = self._client.generation(ino)
                     found.replied(inode, True)
         finally:
@@ -548,7 +549,7 @@ class Replies:
             return None
         state = self._cache.known(ino).size_state()
         state.attributes_answered(size)  # the kernel has not raised its size for the parts of the write that succeeded
-        inode: InodeItem = await settled(call(self.inode, ino))
+        inode: InodeItem = await self._cache.sizes.inode_for_truncate(ino)
         state.seen(inode.size)
         if inode.size != size:
             # Correct the kernel's size, so that a program which did ask for this truncate succeeds if it retries.
