@@ -283,6 +283,11 @@ class World:
     def inodes(self, count: int) -> None:
         self.inode_count = count
 
+    @property
+    def period(self) -> object:
+        """A new token each time, because every change is durable at once."""
+        return object()
+
     def may_overwrite(self, inode: InodeItem) -> bool:
         """Allow every overwrite: this volume does not crash."""
         return True

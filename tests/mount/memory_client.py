@@ -50,7 +50,7 @@ class MemoryClient:
         self.dirty_data = Data(self.world)
         self.volume = SimpleNamespace(super=SimpleNamespace(total_data_blocks=self.total_data_blocks))
         self.upkeep = SimpleNamespace(run=lambda batch, operation, *arguments: operation(batch, *arguments))
-        self.transactions = SimpleNamespace(windows=Windows())
+        self.transactions = SimpleNamespace(windows=Windows(), current=self.world)
         self.space = SpaceRequests(SimpleNamespace(), SimpleNamespace(), lambda blocks: None)
         self.walks = Walks(lambda group: True)
         self.waiting_for = ""
@@ -75,6 +75,9 @@ class MemoryClient:
         """Return True if the lock is available."""
         mode = self.modes.get(_group(request), request.mode)
         return not self.held_back and serves(mode, request.mode)
+
+    def watch_items(self, watcher) -> None:
+        """Do nothing.  No read takes the lane here, and no overwrite is a repeat, so extent tables may go stale."""
 
     async def count_inodes(self) -> int:
         """Return the number of inodes."""

@@ -96,11 +96,10 @@ async def test_notifications_for_unknown_inodes_are_repeated(world, nursery, aut
     assert await world.lose(INO) == [("attributes", INO)]
     world.kernel.told.clear()
     await trio.sleep(FOLLOW_UPS[-1] + 0.1)
-    # one of them is sent from a thread, which the test clock does not wait for
-    await until(lambda: len(world.kernel.told) > len(FOLLOW_UPS), 0.01)
     again = [told for told in world.kernel.told if told[0] != "unused"]
     assert again == [("attributes", INO)] * len(FOLLOW_UPS)
-    assert ("unused", INO) in world.kernel.told
+    # This one is sent from a thread.  The test clock does not wait for it, and may bring further repeats meanwhile.
+    await until(lambda: ("unused", INO) in world.kernel.told, 0.01)
 
 
 async def test_an_invalidation_is_repeated_until_the_kernel_knows_the_inode(world, nursery, autojump_clock):
