@@ -21,6 +21,7 @@ from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import Caller, Capability
 from scoutfs.files.data.allocation import Preallocation
 from scoutfs.files.data.extents import check_online
+from scoutfs.files.data.truncate import touch_if_sized
 from scoutfs.files.data.unwritten import read_recounted_inode
 from scoutfs.files.errors import (
     DamagedItem,
@@ -148,7 +149,8 @@ class ReadWriteFiles(FileLookup):
         return changed
 
     async def _truncate(self, ino: int, new: NewAttributes, size: int, request: Request) -> tuple[InodeItem, bool]:
-        if request.flags and (unchanged := await self._replies.own_truncate(ino, size, request.pid)) is not None:
+        touch = partial(touch_if_sized, ino=ino, size=size, caller=writer(request))
+        if request.flags and (unchanged := await self._replies.own_truncate(ino, size, request.pid, touch)) is not None:
             return unchanged, False
         concerns_others = False
 

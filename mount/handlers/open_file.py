@@ -88,8 +88,10 @@ class ReadWriteOpenFile:
             self._runner.access_times.closed(self.ino)
         if self._is_creator:
             self._runner.client.transactions.windows.finish(self.ino)
-        if self.kernel.close() and self._runner.tables.published:
-            self._runner.tables.withdraw(self.ino)
+        if self.kernel.close():
+            self._runner.write_order.take_first_part(self.ino)
+            if self._runner.tables.published:
+                self._runner.tables.withdraw(self.ino)
 
     async def read(self, offset: int, size: int, *, pages: bool = False, pid: int = 0, uid: int = 0) -> Buffer:
         """Return `size` bytes at `offset`, or fewer at EOF.  Holes read as zeros.

@@ -13,10 +13,10 @@ cdef unsigned int O_APPEND, O_DSYNC, O_SYNC
 
 @cython.final
 cdef class Write:
-    cdef object _runner, _ino, _offset, _data, _length, _done, _end
+    cdef object _runner, _ino, _offset, _data, _length, _done, _end, _earlier_end
     cdef Request _request
     cdef KernelWrite _kernel
-    cdef bint _must_wait, _appends, _skips_holes, _may_repeat, _has_overwritten
+    cdef bint _must_wait, _appends, _skips_holes, _may_repeat, _has_overwritten, _may_be_first_part
 
     cpdef start(self)
     cdef _write(self)

@@ -16,7 +16,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.data.extent_changes import extent_at
 from scoutfs.files.data.writing import write
-from scoutfs.files.errors import NoSpace, QuotaExceeded
+from scoutfs.files.errors import NoDataSpace, NoSpace, QuotaExceeded
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.files.store import inode_request
 from scoutfs.format.checksum import Buffer
@@ -73,8 +73,14 @@ class Write:
         """True once an operation has stored such a write in blocks that already had data, and changed the inode."""
         self._done = 0
         """Number of bytes that completed attempts have written."""
-        self._end = 0
-        """Offset in the file at which the last part has ended."""
+        self._end = -1
+        """Size that the file must still have for an append to go on, or -1 if it may land anywhere."""
+        self._earlier_end = -1
+        """Size after a request that may have been the first part of the same call, or -1."""
+        self._may_be_first_part = False
+        if self._appends and not self._kernel.is_direct:
+            self._earlier_end = runner.write_order.take_first_part(ino, request.pid, offset)
+            self._may_be_first_part = self._length < BLOCK_SIZE and not (offset + self._length) % BLOCK_SIZE
 
     def start(self) -> Soon[int]:
         """Write the data, and return the number of bytes written.  The count is short only after an error.
@@ -186,7 +192,12 @@ class Write:
 
     def _written(self, old_size: int, done: int, actual_offset: int, length: int) -> None:
         self._kernel.written(old_size, done, actual_offset, length)
-        self._end = actual_offset + length
+        if self._appends:
+            self._end = actual_offset + length
+        if self._may_be_first_part:
+            self._runner.write_order.add_first_part(
+                self._ino, self._request.pid, self._offset + self._length, self._end
+            )
         if done + length == self._length:
             # Not at the reply, which may need the inode lock that a waiting append holds.
             self._runner.write_order.remove(self._ino, self)
@@ -253,14 +264,14 @@ class Write:
         inode = batch.open(self._ino)
         size = inode.size
         at = size if self._appends else offset
-        if self._appends and offset != self._offset and size != self._end:
+        if self._end >= 0 and size != self._end:
             raise OSError(ENOSPC, "another node has changed the size while the rest of an append waited for space")
         space = self._runner.client.space
         if self._request.pages:
             length = self._store_pages(batch, offset, data, size)
         elif self._may_repeat and repeat(batch, self._runner.tables, inode, offset, data):
             length = len(data)
-        elif offset == self._offset and space.is_rationed:
+        elif offset == self._offset and size != self._earlier_end and space.is_rationed:
             # Only the start of a write waits for a grant, so that no other node's append lands in the middle of it.
             with space.limiting(batch.space, self._ino):
                 length = self._store(batch, at, data)
@@ -278,7 +289,15 @@ class Write:
     def _store(self, batch: WriteBatch, offset: int, data: Buffer) -> int:
         inode = batch.open(self._ino)
         before = inode.size, inode.online_blocks
-        length = write(batch, self._ino, offset, data, writer(self._request), self._runner.preallocation()).length
+        try:
+            length = write(batch, self._ino, offset, data, writer(self._request), self._runner.preallocation()).length
+        except NoDataSpace:
+            if offset == self._earlier_end:
+                self._end = offset
+            raise
+        if self._may_be_first_part:
+            # If the rest of the call will find no block, wait for one now.
+            batch.when_applied(partial(batch.space.give_back, *batch.allocate(1)))
         self._has_overwritten = self._may_repeat and before == (inode.size, inode.online_blocks)
         return length
 

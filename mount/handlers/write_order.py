@@ -1,4 +1,4 @@
-"""The order of a file's direct writes, for the appends among them.
+"""The order of a file's writes, for the appends among them.
 
 Linux sends asynchronous writes, and the parts of a large one, without waiting for replies.  Those that have to wait
 resume in any order.  But an append must land behind the earlier ones.
@@ -13,11 +13,22 @@ import trio
 
 
 class WriteOrder:
-    """The direct writes whose data is not in the file yet."""
+    """The direct writes whose data is not in the file yet, and the cached appends whose second request may follow."""
 
     def __init__(self) -> None:
         self._queues: dict[int, OrderedDict[object, trio.Event | None]] = {}
         """Entries of each inode in the order of arrival, with an event for those that are waiting."""
+        self._first_parts: dict[int, tuple[int, int, int]] = {}
+        """The last three arguments of `add_first_part`, by inode."""
+
+    def add_first_part(self, ino: int, pid: int, next_offset: int, size: int) -> None:
+        """Record a cached append that completes a page.  Linux sends any rest of its call for `next_offset`."""
+        self._first_parts[ino] = pid, next_offset, size
+
+    def take_first_part(self, ino: int, pid: int = 0, offset: int = -1) -> int:
+        """Forget such an append.  Return the size that it has left if a request may be its rest, and otherwise -1."""
+        *expected, size = self._first_parts.pop(ino, (0, 0, -1))
+        return size if expected == [pid, offset] else -1
 
     def add(self, ino: int, entry: object) -> None:
         """Record a write that cannot be done as it arrives."""

@@ -22,6 +22,7 @@ from scoutfs.client.volume.retry import Soon, after, call, is_pending, settled, 
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.acl import ACL_NAMES
+from scoutfs.files.batch import WriteBatch
 from scoutfs.files.data.unwritten import read_recounted_inode
 from scoutfs.files.errors import DamagedItem, Stale
 from scoutfs.files.inode import AnyInode, decode_inode
@@ -540,16 +541,18 @@ class Replies:
         await self._cache.sizes.use_inode_lock(ino, own.state)
         raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
 
-    async def own_truncate(self, ino: int, size: int, pid: int) -> InodeItem | None:
-        """Return None if a truncate through a descriptor comes from a program.  Otherwise it must change nothing.
+    async def own_truncate(
+        self, ino: int, size: int, pid: int, touch: Callable[[WriteBatch], InodeItem]
+    ) -> InodeItem | None:
+        """Return None if a truncate through a descriptor comes from a program.  Otherwise it must keep the size.
 
-        Then return the inode, or raise OSError (EAGAIN) if its size is another.
+        Then run the operation `touch`, and return its inode, or raise OSError (EAGAIN) if the size is another.
         """
         if not await self._undoes_failed_write(ino, size, pid):
             return None
         state = self._cache.known(ino).size_state()
         state.attributes_answered(size)  # the kernel has not raised its size for the parts of the write that succeeded
-        inode: InodeItem = await self._cache.sizes.inode_for_truncate(ino)
+        inode: InodeItem = await self._cache.pages.run_admitted(ino, lambda through: through.run(touch))
         state.seen(inode.size)
         if inode.size != size:
             # Correct the kernel's size, so that a program which did ask for this truncate succeeds if it retries.

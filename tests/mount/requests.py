@@ -137,7 +137,7 @@ class Requests(Connection):
 
     async def ftruncate(self, ino, who, size):
         """Truncate through a descriptor, as Linux also does after a failed direct write."""
-        body = struct.pack("=I12xQ64x", FATTR["size"] | FATTR_FH, size)
+        body = struct.pack("=I12xQ64x", FATTR["size"] | FATTR_FH | (FATTR_KILL_SUIDGID if who.uid else 0), size)
         return attributes_of(await self.send(SETATTR, ino, body, who))
 
     async def readlink(self, ino, who):

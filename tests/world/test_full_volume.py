@@ -1,5 +1,6 @@
 """A full volume, mostly with an archive under the real service (docs/guarantees.md#archive)."""
 
+import contextlib
 import errno
 import os
 import re
@@ -19,7 +20,7 @@ from scoutfs.server import service as server
 from tests.mount.requests import Failed
 from tests.world.commands import ArchiveService, are_offline, init_archive, run_command, start_command
 from tests.world.ingest_search import CHUNK, MIB, IngestSearch, SlowTarget, contents, read_file
-from tests.world.linux import run
+from tests.world.linux import KernelThread, run
 from tests.world.machine import Machine
 from tests.world.system_calls import SystemCalls
 from tests.world.test_df import df
@@ -149,27 +150,35 @@ def test_an_append_stays_whole_while_blocks_are_rationed(world: World) -> None:
     assert [len(set(data[at : at + size])) for at in range(0, len(data), size)] == [1] * 2 * count
 
 
-@pytest.mark.parametrize("size", [100, 10_000], ids=["line", "larger than the free space"])
-@simulated
-def test_no_other_record_lands_in_an_append_that_waits_for_space(world: World, size: int) -> None:
-    def append(calls: SystemCalls, data: bytes) -> int:
-        with calls.opened("log", os.O_WRONLY | os.O_APPEND) as file:
-            return run(calls.mount.connection.write(file.handle, 0, data))
+def start_full(world: World, free: int) -> list[Machine]:
+    """Return two hosts with an archive but no service, a number of free blocks, and a log of almost one block."""
 
     def fill(calls: SystemCalls) -> None:
         with calls.opened("filler", os.O_WRONLY | os.O_CREAT) as file:
             calls.preallocate_all(file)
-            if size > 4096:
-                calls.punch_hole(file, 0, 4096)
+            if free:
+                calls.punch_hole(file, 0, free * 4096)
 
-    first, second = world.start(1, 1, data_blocks=VOLUME // 4096)
-    first.run(SystemCalls.write_file, "log", b"." * 4090)
-    first.run(fill)
-    init_archive(first)
-    waiting = first.start(append, b"a" * size)
+    hosts = world.start(1, 1, data_blocks=VOLUME // 4096)
+    hosts[0].run(SystemCalls.write_file, "log", b"." * 4090)
+    hosts[0].run(fill)
+    init_archive(hosts[0])
+    return hosts
+
+
+def append_directly(calls: SystemCalls, data: bytes) -> int:
+    with calls.opened("log", os.O_WRONLY | os.O_APPEND) as file:
+        return run(calls.mount.connection.write(file.handle, 0, data))
+
+
+@pytest.mark.parametrize("size", [100, 10_000], ids=["line", "larger than the free space"])
+@simulated
+def test_no_other_record_lands_in_an_append_that_waits_for_space(world: World, size: int) -> None:
+    first, second = start_full(world, free=size > 4096)
+    waiting = first.start(append_directly, b"a" * size)
     world.sleep(3)
     assert not waiting.has_ended
-    other = second.start(append, b"b")
+    other = second.start(append_directly, b"b")
     world.sleep(3)
     second.run(SystemCalls.unlink, "filler")
     assert other.result() == 1
@@ -177,6 +186,45 @@ def test_no_other_record_lands_in_an_append_that_waits_for_space(world: World, s
     assert count == size or size > 4096
     data = first.run(read_file, "log", 4090 + count + 1)
     assert data[4090:].strip(b"b") == b"a" * count
+
+
+def append_in_two_requests(calls: SystemCalls, between: Callable[[SystemCalls], None]) -> int:
+    """Append 100 bytes through the page cache, where Linux first sends those that complete the last page."""
+    count = 0
+    with calls.opened("log", os.O_RDWR) as file, contextlib.suppress(Failed):
+        sender = os.O_RDWR | os.O_APPEND, KernelThread(calls.mount).who, 0
+        count += run(calls.mount.connection.write(file.handle, 4090, b"a" * 6, *sender))
+        between(calls)
+        count += run(calls.mount.connection.write(file.handle, 4096, b"a" * 94, *sender))
+    return count
+
+
+@simulated
+def test_a_cached_append_waits_for_space_before_its_first_request(world: World) -> None:
+    first, second = start_full(world, free=0)
+    waiting = first.start(append_in_two_requests, lambda calls: None)
+    world.sleep(3)
+    assert not waiting.has_ended
+    other = second.start(append_directly, b"b")
+    world.sleep(3)
+    second.run(SystemCalls.unlink, "filler")
+    assert (other.result(), waiting.result()) == (1, 100)
+    assert second.run(read_file, "log", 4191)[4090:].strip(b"b") == b"a" * 100
+
+
+@simulated
+def test_a_cached_append_ends_short_if_it_loses_its_block_and_its_place(world: World) -> None:
+    def extend(calls: SystemCalls) -> None:
+        with calls.opened("log", os.O_WRONLY) as file:
+            calls.truncate(file, 4097)
+
+    first, second = start_full(world, free=1)
+    waiting = first.start(append_in_two_requests, lambda calls: calls.write_file("thief", b"x"))
+    world.sleep(3)
+    assert not waiting.has_ended
+    second.run(extend)
+    second.run(SystemCalls.unlink, "filler")
+    assert waiting.result() == 6
 
 
 @simulated

@@ -59,6 +59,16 @@ def set_size(batch: WriteBatch, ino: int, size: int, caller: Caller) -> InodeIte
     return inode
 
 
+def touch_if_sized(batch: WriteBatch, ino: int, size: int, caller: Caller) -> InodeItem:
+    """If a file has this size, change its mode and times as `set_size` would, but free no blocks; return its inode."""
+    inode = batch.open(ino)
+    if inode.size == size and not inode.retention:
+        clear_set_id_bits(inode, caller)
+        inode.modified(batch.now)
+        batch.set(inode)
+    return inode
+
+
 def finish_truncate(batch: WriteBatch, ino: int) -> bool:
     """Free some of the blocks past EOF of a truncated file.  Return True if none are left.
 

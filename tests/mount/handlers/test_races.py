@@ -7,6 +7,7 @@ import pytest
 import trio
 import trio.testing
 
+from scoutfs.files.attributes import NewAttributes, set_attributes
 from scoutfs.files.caller import ROOT
 from scoutfs.files.data.writing import write
 from scoutfs.files.namespace.create import create
@@ -66,6 +67,16 @@ async def test_a_hidden_caller_cuts_off_nothing_with_a_write_from_a_bad_address(
     assert mounted.world.contents(ino) == bytes(size) + b"theirs"
     await mounted.operations.ftruncate(ino, who, size)
     assert mounted.world.contents(ino) == bytes(size)
+
+
+async def test_a_hidden_caller_clears_the_set_id_bits_with_a_truncate_to_the_same_size(nursery):
+    mounted, who = Mounted(Kernel()), caller(uid=1000, pid=0)
+    nursery.start_soon(mounted.cache.run)
+    ino, _ = await mounted.new(flags=os.O_WRONLY)
+    await mounted.client.lose(ino)
+    mounted.other_mount(set_attributes, ino, NewAttributes(mode=0o4777), ROOT)
+    mounted.client.grant(ino)
+    assert (await mounted.operations.ftruncate(ino, who, 0)).st_mode == REGULAR | 0o777
 
 
 async def test_a_truncate_without_a_descriptor_is_never_refused():
