@@ -89,19 +89,22 @@ def recall_range(
     calls: Callable[[], Sequence[BlockedCall]] = tuple,
     progress: Progress = no_progress,
     squeezed: set[int] | None = None,
+    marker: FileMarker | None = None,
 ) -> tuple[int, int] | None:
     """Bring online the range that a reader is waiting for, and read ahead.  Raises the errors of `recall`.
 
     run: length in bytes of the reader's sequential run up to here; see `ranges`
     calls: returns the calls that are waiting for the file now
     squeezed: the offsets for which the file itself has been released lately; this call may add its own
+    marker: see `recall`
 
     Returns the offset at which the reader will wait next if it goes on, and the length of its run by then.  Returns
     None if no offline data follows, or if the reader has left or has already been served.
     """
     squeezed = set() if squeezed is None else squeezed
+    marker = marker or FileMarker(volume)
     try:
-        return _recall_range(volume, reader, call, partial(RecallRange, call.offset, run), calls, progress)
+        return _recall_range(volume, reader, call, partial(RecallRange, call.offset, run), calls, progress, marker)
     except (BadCopy, _NoRoom) as error:
         inode = _if_offline(volume, call)
         if inode is None:
@@ -117,7 +120,7 @@ def recall_range(
             squeezed.add(call.offset)
             give_back(volume, call.ino)
     try:
-        return _recall_range(volume, reader, call, partial(RecallRange.least, call.offset), tuple, progress)
+        return _recall_range(volume, reader, call, partial(RecallRange.least, call.offset), tuple, progress, marker)
     except BadCopy, _NoRoom:
         if _if_offline(volume, call):
             raise
@@ -145,6 +148,7 @@ def _recall_range(
     range_for: Callable[[int], RecallRange],
     calls: Callable[[], Sequence[BlockedCall]],
     progress: Progress,
+    marker: FileMarker,
 ) -> tuple[int, int] | None:
     file = volume.describe(call.ino)
     if file is None or not file.inode.offline_blocks:
@@ -173,7 +177,7 @@ def _recall_range(
         changes[marks.OUTLINE] = outline
     if not now.inode.offline_blocks and marks.failure(file):
         changes[marks.FAILURE] = None
-    FileMarker(volume).mark(now, changes)
+    marker.mark(now, changes)
     following = None if wanted.is_abandoned else _next_offline(volume, inode, wanted.end)
     return None if following is None else (following, wanted.end - wanted.origin)
 

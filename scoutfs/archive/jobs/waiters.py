@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, NoReturn
 from scoutfs.api import BlockedCall, ScoutfsError
 from scoutfs.archive.files.contents import PackReader
 from scoutfs.archive.files.ranges import NEAR
+from scoutfs.archive.files.scanner import FileMarker
 from scoutfs.archive.files.volume import ArchivedVolume
 from scoutfs.archive.jobs.copier import Progress
 from scoutfs.archive.jobs.recall import recall, recall_range
@@ -76,6 +77,7 @@ class WaiterService:
         """For each file, the offsets for which it was released to make room, since it was last without a reader."""
         self._reader = PackReader(volume, SharedWindows())
         self._busy_at = time.monotonic()
+        self._marker: tuple[int, FileMarker] | None = None
 
     def listen(self) -> None:
         """Fetch the current list of blocked calls and wake the worker threads.  Blocks for up to a second."""
@@ -170,7 +172,7 @@ class WaiterService:
                 self._recall_range(call, count)
                 is_partly_served = True
             else:
-                recall(volume, self._reader, ino, wanted, count)
+                recall(volume, self._reader, ino, wanted, count, self._recent_marker())
         except TargetError as error:
             self._delay(ino, error)
             return
@@ -194,12 +196,21 @@ class WaiterService:
         def calls() -> Sequence[BlockedCall]:
             return self._readers.get(ino, ())
 
-        if following := recall_range(self._volume, self._reader, call, run, calls, count, squeezed):
+        marker = self._recent_marker()
+        if following := recall_range(self._volume, self._reader, call, run, calls, count, squeezed, marker):
             offset, run = following
             with self._changed:
                 self._runs[ino, offset // NEAR] = run
                 if len(self._runs) > RUNS_MAX:
                     del self._runs[next(iter(self._runs))]
+
+    def _recent_marker(self) -> FileMarker:
+        """Return a marker that the recalls of one second share.  The scanner corrects what it gets wrong."""
+        second = int(time.monotonic())
+        latest = self._marker
+        if latest is None or latest[0] != second:
+            latest = self._marker = second, FileMarker(self._volume)
+        return latest[1]
 
     def _delay(self, ino: int, error: TargetError) -> None:
         is_cold = isinstance(error, ColdObject)
