@@ -63,7 +63,7 @@ def test_a_listing_requests_its_locks_together(world: World) -> None:
     steps.unmount(world, creator)
     assert len(reader.run(SystemCalls.listdir, "d/srv/apps")) == AHEAD_MAX
     assert int(reader.control("counters/lock_grant_request")) > AHEAD_MAX
-    assert int(reader.control("counters/lock_wait")) <= 5  # the root, three directories, and all entries together
+    assert int(reader.control("counters/lock_wait")) <= 5
 
 
 def counter(host: Machine, name: str) -> int:

@@ -135,7 +135,7 @@ class BlockRuns:
 
     def _span(self, start: int, end: int) -> tuple[int, int]:
         """Return the start and stop indexes of the runs that overlap the block range [start, end)."""
-        # `bisect` would compare Python integers, and take ten times as long.
+        # Not `bisect`, which would compare Python integers on the path of every direct request.
         index, stop = 0, len(self._runs)
         while index < stop:
             middle = (index + stop) // 2

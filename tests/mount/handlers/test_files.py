@@ -316,7 +316,7 @@ async def test_an_append_in_parts_ends_where_other_data_has_landed(mounted):
     mounted.client.run = perform_slowly
     contents = b"o" * ((RUNS_MAX + 3) * BLOCK)
     count = await mounted.operations.write(handle, 0, contents)
-    assert count
+    assert count == RUNS_MAX * BLOCK
     assert mounted.world.contents(ino) == contents[:count] + theirs
 
 
